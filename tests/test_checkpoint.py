@@ -10,9 +10,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, Checkpoint, State, open_folder, open_pieces, write_index, write_shard
-from tokenmill.checkpoint_index import read_index
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import read_index
+from tokenmill.checkpoint.tensor_files import (
+    Box,
+    Checkpoint,
+    State,
+    open_folder,
+    open_pieces,
+    write_index,
+    write_shard,
+)
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 from tokenmill.run_folder.jobs.job import Piece
 
@@ -145,14 +154,14 @@ def test_a_store_that_cannot_be_mapped(request: pytest.FixtureRequest, store: st
         assert torch.equal(opened.read(name), value), name
     part = opened.read("model.weight", offset=(2, 1), shape=(3, 4))
     assert torch.equal(part, TENSORS["model.weight"][2:5, 1:])
-    assert checkpoint.list_steps(base) == [7]
+    assert tensor_files.list_steps(base) == [7]
     shard = f"{folder}/shard-00000.safetensors"
     for cut in (0, 4, 100, -1):
         storage.write_atomic(shard, storage.read_bytes(shard)[:cut])
         with pytest.raises(FormatError, match=r"damaged(.|\n)*shard-00000\.safetensors"):
             {name: open_folder(folder).read(name) for name in TENSORS}
-    checkpoint.remove(folder)
-    assert checkpoint.list_steps(base) == []
+    tensor_files.remove(folder)
+    assert tensor_files.list_steps(base) == []
 
 
 def test_without_an_index_there_is_no_checkpoint(tmp_path: Path) -> None:
@@ -160,18 +169,18 @@ def test_without_an_index_there_is_no_checkpoint(tmp_path: Path) -> None:
     save(tmp_path / "step-000002")
     save(tmp_path / "step-000010")
     (tmp_path / "step-x").mkdir()
-    assert checkpoint.list_steps(str(tmp_path)) == [2, 10]
+    assert tensor_files.list_steps(str(tmp_path)) == [2, 10]
     with pytest.raises(InputError, match=r"no checkpoint here(.|\n)*a folder with index\.json"):
         open_folder(str(tmp_path / "step-000001"))
-    assert checkpoint.list_steps(str(tmp_path / "none")) == []
+    assert tensor_files.list_steps(str(tmp_path / "none")) == []
 
 
 def test_removed(tmp_path: Path) -> None:
     folder = save(tmp_path / "step-000002")
-    checkpoint.remove(folder)
-    assert checkpoint.list_steps(str(tmp_path)) == []
+    tensor_files.remove(folder)
+    assert tensor_files.list_steps(str(tmp_path)) == []
     assert not (tmp_path / "step-000002").exists()
-    checkpoint.remove(folder)
+    tensor_files.remove(folder)
 
 
 @pytest.mark.parametrize("cut", [0, 4, 100, -1])
@@ -321,7 +330,7 @@ def test_the_lines_of_an_index_have_no_meaning(tmp_path: Path) -> None:
 
 def test_equal_boxes_are_checked_and_parsed_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     checked = []
-    monkeypatch.setattr(checkpoint, "_check_cover", lambda name, entry: checked.append(name))
+    monkeypatch.setattr(tensor_files, "_check_cover", lambda name, entry: checked.append(name))
     write_index(str(tmp_path), STATE, describe_rows({name: [0, 1, 2, 3] for name in "abc"}))
     assert checked == ["a"]
     tensors = read_index(str(tmp_path / "index.json"))["tensors"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill.child_python import same_path_command
+from tokenmill.base.child_python import same_path_command
 
 PACKAGE = Path(tokenmill.__file__).parent
 ENTRY = """
@@ -62,7 +62,7 @@ def test_every_command_of_the_source_has_a_safe_path():
             spawning.add(name)
     start_a_shell = {"mapping/command_context.py", "mapping/shell_process.py"}
     # The second repeats the user's own command line.
-    assert unsafe - start_a_shell == {"child_python.py", "environment.py"}, "use child_python.python_command"
+    assert unsafe - start_a_shell == {"base/child_python.py", "base/environment.py"}, "use child_python.python_command"
     assert not spawning, "use main_module.start_process"
 
 

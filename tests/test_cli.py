@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from tokenmill import cli
-from tokenmill.installer import extra_hint
+from tokenmill.base.installer import extra_hint
 
 RECIPES = Path(__file__).parent / "support"
 ROOT = Path(__file__).parents[1]

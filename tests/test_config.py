@@ -11,8 +11,8 @@ from typing import Any, Literal
 import pytest
 import yaml
 
-from tokenmill import config
-from tokenmill.differences import find_differences
+from tokenmill.config import yaml_values
+from tokenmill.config.differences import find_differences
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 
@@ -59,7 +59,7 @@ class Everything:
 
 def failure(mapping: dict[str, Any]) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
-        config.build(Everything, mapping, "recipe.yaml")
+        yaml_values.build(Everything, mapping, "recipe.yaml")
     return caught.value
 
 
@@ -74,15 +74,15 @@ def test_build_nested_values_and_round_trip():
         "shares": {"web": 0.75, "code": 1},
         "limit": None,
     }
-    built = config.build(Everything, mapping, "test")
+    built = yaml_values.build(Everything, mapping, "test")
     assert built.blocks == (Language(languages=("en", "no")), Length(min_words=5))
     assert built.extra == Optimizer(betas=(0.1, 0.2))
     assert built.pair == ("x", Optimizer())
     assert isinstance(built.optimizer.learning_rate, float)
     assert isinstance(built.shares["code"], float)
-    again = config.plain(built)
+    again = yaml_values.plain(built)
     assert again["blocks"][0]["languages"] == ["en", "no"]
-    assert config.build(Everything, again, "test") == built
+    assert yaml_values.build(Everything, again, "test") == built
 
 
 @pytest.mark.parametrize(
@@ -147,30 +147,30 @@ def test_long_values_are_cut_in_messages():
 
 def test_a_recipe_survives_the_round_trip():
     recipe = Recipe(name="r", inputs={"a": ("x", "y")}, jobs=(Job(name="j", entry="m.f", inputs={"i": "a"}),))
-    assert config.build(Recipe, config.plain(recipe), "run.json") == recipe
-    assert config.build(Recipe, dataclasses.asdict(recipe), "run.json") == recipe
+    assert yaml_values.build(Recipe, yaml_values.plain(recipe), "run.json") == recipe
+    assert yaml_values.build(Recipe, dataclasses.asdict(recipe), "run.json") == recipe
 
 
 def test_yaml_numbers_and_words_mean_what_they_look_like():
     text = (
         "{a: 1e-3, b: no, c: 1_000, d: 12:30, e: 2024-01-01, f: yes, g: ~, h: true, i: 0x1f, j: 010, k: .5}"
     )
-    assert config.parse_yaml(text, "t").mapping == {
+    assert yaml_values.parse_yaml(text, "t").mapping == {
         "a": 0.001, "b": "no", "c": 1000, "d": "12:30", "e": "2024-01-01", "f": "yes",
         "g": None, "h": True, "i": 31, "j": 10, "k": 0.5,
     }  # fmt: skip
-    assert config.parse_yaml("a: .inf", "t").mapping["a"] == float("inf")
+    assert yaml_values.parse_yaml("a: .inf", "t").mapping["a"] == float("inf")
 
 
 def test_mappings_can_be_merged_and_keep_their_lines():
     text = "a: &base {x: 1, y: 2}\nb: {<<: *base, y: 3}\nc:\n  <<: [*base, {z: 4}]\n"
-    values = config.parse_yaml(text, "r.yaml")
+    values = yaml_values.parse_yaml(text, "r.yaml")
     assert values.mapping["b"] == {"x": 1, "y": 3}
     assert values.mapping["c"] == {"x": 1, "y": 2, "z": 4}
     assert "line 1" in str(values.place.at("b", "x"))
     assert "line 2" in str(values.place.at("b", "y"))
     with pytest.raises(ConfigError, match="appears twice"):
-        config.parse_yaml("a: &base {x: 1}\nb: {<<: *base, y: 1, y: 2}", "r.yaml")
+        yaml_values.parse_yaml("a: &base {x: 1}\nb: {<<: *base, y: 1, y: 2}", "r.yaml")
 
 
 def test_duplicate_keys_are_refused_with_both_lines():
@@ -181,7 +181,7 @@ def test_duplicate_keys_are_refused_with_both_lines():
           extract: {entry: a.c}
     """)
     with pytest.raises(ConfigError) as caught:
-        config.parse_yaml(text, "r.yaml")
+        yaml_values.parse_yaml(text, "r.yaml")
     assert caught.value.where == "r.yaml: jobs.extract"
     assert caught.value.got == "line 2 and line 4"
 
@@ -201,37 +201,37 @@ def test_duplicate_keys_are_refused_with_both_lines():
 )
 def test_broken_yaml_names_file_and_line(text, where, part):
     with pytest.raises(ConfigError, match=part) as caught:
-        config.parse_yaml(text, "r.yaml")
+        yaml_values.parse_yaml(text, "r.yaml")
     assert caught.value.where == where
 
 
 def test_load_yaml(tmp_path):
     path = tmp_path / "räcipe mit Raum.yaml"
     path.write_text("a: ü\n")
-    assert config.load_yaml(str(path)).mapping == {"a": "ü"}
+    assert yaml_values.load_yaml(str(path)).mapping == {"a": "ü"}
     path.write_bytes(b"a: \xff\n")
     with pytest.raises(ConfigError, match="not UTF-8"):
-        config.load_yaml(str(path))
+        yaml_values.load_yaml(str(path))
     with pytest.raises(ConfigError, match="file not found"):
-        config.load_yaml(str(tmp_path / "none.yaml"))
+        yaml_values.load_yaml(str(tmp_path / "none.yaml"))
     with pytest.raises(ConfigError, match="a folder where a file is wanted"):
-        config.load_yaml(str(tmp_path))
+        yaml_values.load_yaml(str(tmp_path))
 
 
 def test_places_name_the_line_or_the_override():
-    values = config.parse_yaml("steps: 1\noptimizer:\n  learning_rate: fast\n", "r.yaml")
+    values = yaml_values.parse_yaml("steps: 1\noptimizer:\n  learning_rate: fast\n", "r.yaml")
     with pytest.raises(ConfigError) as caught:
-        config.build(Everything, values.mapping, values.place)
+        yaml_values.build(Everything, values.mapping, values.place)
     assert caught.value.where == "r.yaml line 3: optimizer.learning_rate"
-    values = config.override(values, ["optimizer.learning_rate=slow"])
+    values = yaml_values.override(values, ["optimizer.learning_rate=slow"])
     with pytest.raises(ConfigError) as caught:
-        config.build(Everything, values.mapping, values.place)
+        yaml_values.build(Everything, values.mapping, values.place)
     assert caught.value.where == "r.yaml --set optimizer.learning_rate=slow: optimizer.learning_rate"
 
 
 def test_overrides_by_dotted_path():
-    values = config.parse_yaml("a: {b: 1, c: [1, {d: 2}]}\ne: null", "t")
-    changed = config.override(
+    values = yaml_values.parse_yaml("a: {b: 1, c: [1, {d: 2}]}\ne: null", "t")
+    changed = yaml_values.override(
         values,
         ["a.b=2", "a.b=3", "a.c.1.d=[x, y]", "a.c.0=null", "e.f.g=true", "h=/a: part 1/*.warc"],
     )
@@ -239,12 +239,14 @@ def test_overrides_by_dotted_path():
         "a": {"b": 3, "c": [None, {"d": ["x", "y"]}]}, "e": {"f": {"g": True}}, "h": "/a: part 1/*.warc",
     }  # fmt: skip
     assert values.mapping == {"a": {"b": 1, "c": [1, {"d": 2}]}, "e": None}
-    assert config.override(values, ["a.b=x=y"]).mapping["a"]["b"] == "x=y"
+    assert yaml_values.override(values, ["a.b=x=y"]).mapping["a"]["b"] == "x=y"
 
 
 def test_a_mapping_is_merged_at_every_depth():
-    values = config.parse_yaml("a: {b: 1, c: &c {d: 2, l: [1]}, s: auto}\ne: *c\nl: [{kind: k, x: 1}]", "t")
-    merged = config.override(values, ["a+={c: {l: [2], f: 3}, s: {t: 1}}", "n+={m: {}}", "l.k+={y: 2}"])
+    values = yaml_values.parse_yaml(
+        "a: {b: 1, c: &c {d: 2, l: [1]}, s: auto}\ne: *c\nl: [{kind: k, x: 1}]", "t"
+    )
+    merged = yaml_values.override(values, ["a+={c: {l: [2], f: 3}, s: {t: 1}}", "n+={m: {}}", "l.k+={y: 2}"])
     assert merged.mapping == {
         "a": {"b": 1, "c": {"d": 2, "l": [2], "f": 3}, "s": {"t": 1}},
         "e": {"d": 2, "l": [1]},
@@ -253,22 +255,24 @@ def test_a_mapping_is_merged_at_every_depth():
     }
     assert str(merged.place.at("a", "b")) == "t line 1: a.b"
     assert str(merged.place.at("a", "c", "f")).startswith("t --set a+=")
-    assert config.override(values, ["e+={d: 5}"]).mapping["a"]["c"]["d"] == 2
-    assert config.override(values, ["a.b=x+=y"]).mapping["a"]["b"] == "x+=y"
-    dropped = [config.dropped_keys(values, text) for text in ("a={b: 2}", "a+={b: 2}", "a=null", "z.y={}")]
+    assert yaml_values.override(values, ["e+={d: 5}"]).mapping["a"]["c"]["d"] == 2
+    assert yaml_values.override(values, ["a.b=x+=y"]).mapping["a"]["b"] == "x+=y"
+    dropped = [
+        yaml_values.dropped_keys(values, text) for text in ("a={b: 2}", "a+={b: 2}", "a=null", "z.y={}")
+    ]
     assert dropped == [["c", "s"], [], [], []]
     for text in ("a+=1", "l+=[2]", "a.b+={c: 1}"):
         with pytest.raises(ConfigError, match="only a mapping into a mapping"):
-            config.override(values, [text])
+            yaml_values.override(values, [text])
 
 
 def test_an_item_is_named_by_its_kind():
-    values = config.parse_yaml("l: [{kind: url}, {kind: c4, a: 1}, {kind: url}]", "t")
-    changed = config.override(values, ["l.c4.a=2"])
+    values = yaml_values.parse_yaml("l: [{kind: url}, {kind: c4, a: 1}, {kind: url}]", "t")
+    changed = yaml_values.override(values, ["l.c4.a=2"])
     assert changed.mapping["l"][1] == {"kind": "c4", "a": 2}
     assert str(changed.place.at("l", 1, "a")) == "t --set l.c4.a=2: l.1.a"
     with pytest.raises(ConfigError, match=r"0 \(url\), 1 \(c4\), 2 \(url\)"):
-        config.override(values, ["l.url.a=2"])
+        yaml_values.override(values, ["l.url.a=2"])
 
 
 @pytest.mark.parametrize(
@@ -285,9 +289,9 @@ def test_an_item_is_named_by_its_kind():
     ],
 )
 def test_wrong_overrides(text, part):
-    values = config.parse_yaml("a: {b: 1}\nl: [1, 2]", "t")
+    values = yaml_values.parse_yaml("a: {b: 1}\nl: [1, 2]", "t")
     with pytest.raises(ConfigError, match=part) as caught:
-        config.override(values, [text])
+        yaml_values.override(values, [text])
     assert text in caught.value.where
 
 
@@ -300,7 +304,7 @@ def bare(config, task):
 
 
 def test_load_entry():
-    assert config.load_entry(f"{__name__}.entry") == (entry, Everything)
+    assert yaml_values.load_entry(f"{__name__}.entry") == (entry, Everything)
 
 
 @pytest.mark.parametrize(
@@ -317,7 +321,7 @@ def test_load_entry():
 )
 def test_wrong_entries(name, part):
     with pytest.raises(ConfigError, match=part):
-        config.load_entry(name, "here")
+        yaml_values.load_entry(name, "here")
 
 
 def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
@@ -326,9 +330,9 @@ def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(MissingExtraError, match=r"tokenmill\[train\]"):
-        config.load_entry("needs_torch.run")
+        yaml_values.load_entry("needs_torch.run")
     with pytest.raises(MissingExtraError, match="pip install surely_not_installed"):
-        config.load_entry("needs_other.run")
+        yaml_values.load_entry("needs_other.run")
 
 
 @pytest.mark.parametrize(
@@ -344,14 +348,14 @@ def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
     ],
 )
 def test_an_override_keeps_all_its_letters(text, value):
-    assert config.parse_override(text)[1] == value
+    assert yaml_values.parse_override(text)[1] == value
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_recipe_is_read_however_an_editor_saved_it(tmp_path, encoding):
     path = tmp_path / "recipe.yaml"
     path.write_bytes("name: café\r\njobs: {}\r\n".encode(encoding))
-    assert config.load_yaml(str(path)).mapping == {"name": "café", "jobs": {}}
+    assert yaml_values.load_yaml(str(path)).mapping == {"name": "café", "jobs": {}}
 
 
 def test_a_config_does_not_differ_from_its_stored_copy() -> None:
@@ -365,4 +369,4 @@ def test_a_config_does_not_differ_from_its_stored_copy() -> None:
 
 
 def test_overrides_can_be_written_as_yaml():
-    assert yaml.safe_dump([config.Override.parse("a=1")]) == "- a=1\n"
+    assert yaml.safe_dump([yaml_values.Override.parse("a=1")]) == "- a=1\n"

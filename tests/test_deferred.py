@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import deferred
+from tokenmill.base import deferred
 from tokenmill.native.dependencies import digest_kernel
 
 needs_hook = pytest.mark.skipif(sys.version_info >= (3, 13), reason="nothing is deferred there")
@@ -51,7 +51,7 @@ def observe(cls):
 @needs_hook
 @pytest.mark.parametrize("options", [{}, {"kw_only": True}, {"slots": True}])
 def test_only_our_dataclasses_are_deferred_and_they_act_as_others(deferring, options):
-    ours = make_class("tokenmill.deferred", **options)
+    ours = make_class("tokenmill.base.deferred", **options)
     foreign = make_class("json", **options)
     assert not inspect.isfunction(vars(ours)["__eq__"])
     assert inspect.isfunction(vars(foreign)["__eq__"])
@@ -61,9 +61,9 @@ def test_only_our_dataclasses_are_deferred_and_they_act_as_others(deferring, opt
 
 @needs_hook
 def test_deferring_does_not_change_the_digest_of_a_kernel(request):
-    expected = digest_kernel(make_class("tokenmill.deferred"), {})
+    expected = digest_kernel(make_class("tokenmill.base.deferred"), {})
     request.getfixturevalue("deferring")
-    assert digest_kernel(make_class("tokenmill.deferred"), {}) == expected
+    assert digest_kernel(make_class("tokenmill.base.deferred"), {}) == expected
 
 
 def test_a_pattern_can_be_pickled_before_and_after_its_use():

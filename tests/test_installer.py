@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from packaging.requirements import Requirement
 
-from tokenmill import installer
+from tokenmill.base import installer
 
 PYTHON = "'/my env/bin/python'"
 WORDS = "pip install 'tokenmill[data]'"
@@ -33,7 +33,7 @@ def test_the_installer_is_that_of_the_environment(monkeypatch, installed_by, has
     monkeypatch.setattr(sys, "executable", "/my env/bin/python")
     monkeypatch.setattr(installer, "_read_metadata", lambda name: installed_by)
     monkeypatch.setattr(
-        "tokenmill.installer.PathFinder", SimpleNamespace(find_spec=lambda name: has_pip or None)
+        "tokenmill.base.installer.PathFinder", SimpleNamespace(find_spec=lambda name: has_pip or None)
     )
     monkeypatch.setattr(shutil, "which", on_path.get)
     assert installer.extra_hint("data") == expected

@@ -12,7 +12,8 @@ from unittest import mock
 import pytest
 import torch
 
-from tokenmill import internals, native
+from tokenmill import native
+from tokenmill.base import internals
 from tokenmill.data.extraction import extractors
 from tokenmill.data.trained import fasttext_model
 from tokenmill.errors import VersionError

@@ -39,7 +39,8 @@ jobs:
 """
 PROBE = """
 import multiprocessing, os, resource
-from tokenmill import native, system
+from tokenmill import native
+from tokenmill.base import system
 from tokenmill.native import compiling
 
 @native.compiled

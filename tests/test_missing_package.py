@@ -4,7 +4,7 @@ import importlib.metadata
 
 import pytest
 
-from tokenmill.values import missing_package
+from tokenmill.config.values import missing_package
 
 
 def test_a_missing_package_is_named_without_metadata(monkeypatch: pytest.MonkeyPatch) -> None:

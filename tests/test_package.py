@@ -18,8 +18,8 @@ from tools.lib.program import ROOT
 
 from tokenmill.cli import COMMANDS
 from tokenmill.commit import find_commit
+from tokenmill.config.values import missing_package
 from tokenmill.errors import MissingExtraError
-from tokenmill.values import missing_package
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGE = ROOT / "src/tokenmill"

@@ -6,9 +6,10 @@ from typing import Literal
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.base.quantities import PATTERNS, parse_duration, parse_size
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
-from tokenmill.quantities import PATTERNS, parse_duration, parse_size
 
 SBATCH_TIMES = {"5": 300, "5:07": 307, "12:00:01": 43_201, "1-2": 93_600, "1-2:03": 93_780, "1-0:0:4": 86_404}
 OTHER_TIMES = {"90m": 5400, "90 min": 5400, "1.1h": 3960, "1d12h": 129_600, "0.5s": 0.5}
@@ -25,8 +26,8 @@ class Limits:
 
 
 def build(text):
-    values = config.parse_yaml(text, "limits.yaml")
-    return config.build(Limits, values.mapping, values.place)
+    values = yaml_values.parse_yaml(text, "limits.yaml")
+    return yaml_values.build(Limits, values.mapping, values.place)
 
 
 @pytest.mark.parametrize(("text", "seconds"), (SBATCH_TIMES | OTHER_TIMES).items())

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Sharding, Task
@@ -82,7 +83,7 @@ def test_a_glob_that_matches_nothing_says_what_is_there(recipe_path, crawl):
 
 def test_the_recipe_of_a_run_reads_back(recipe_path, crawl):
     recipe = recipes.load_recipe(recipe_path, [f"inputs.crawl={crawl}"])
-    assert recipes.recipe_of_run(config.plain(recipe), "run.json") == recipe
+    assert recipes.recipe_of_run(yaml_values.plain(recipe), "run.json") == recipe
     values = asdict(recipe)
     values["jobs"][1]["config"]["num_word"] = 3
     with pytest.raises(ConfigError, match="did you mean 'num_words'") as caught:

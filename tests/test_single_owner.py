@@ -30,7 +30,7 @@ def test_only_config_parses_overrides() -> None:
         "recipes/flags/translation.py",  # --FLAG=VALUE
         "recipes/sweep/section.py",  # --sweep KEY=A,B
     }
-    assert splitters - other_syntax == {"config.py"}
+    assert splitters - other_syntax == {"config/yaml_values.py"}
 
 
 def test_only_the_adapter_tests_for_the_optional_protocols_and_the_manual_lists_them() -> None:
@@ -76,7 +76,7 @@ def test_each_caller_adds_its_part_of_a_key_and_the_innermost_wins() -> None:
 
 @pytest.mark.parametrize("name", ["run.json", "job.yaml", "manifest.json"])
 def test_the_name_of_a_stored_file_stands_in_one_module(name: str) -> None:
-    assert find_modules(f'"{re.escape(name)}"') == {"object_store/names.py"}
+    assert find_modules(f'"{re.escape(name)}"') == {"storage/names.py"}
 
 
 TEXT = r"(str\((error|cause)\)|[\w.]*(message|\.got|\.error|\.what|\.fix)\b(?![.\[]\W*content))"
@@ -128,6 +128,6 @@ def test_no_module_takes_the_kind_of_a_job_from_the_name_of_its_entry() -> None:
     other_questions = {
         "executors/attempt.py": "whether a notebook may have defined it anew",
         "run_folder/jobs/ports.py": "whether the code is tokenmill's",
-        "values.py": "whose import has failed",
+        "config/values.py": "whose import has failed",
     }
     assert outside_compat(find_modules(by_name)) == set(other_questions)

@@ -9,11 +9,11 @@ import psutil
 import pytest
 from simulated_macos import find_missing_names
 
-from tokenmill import system
+from tokenmill.base import system
 
 SOURCE = Path(system.__file__).parent
 MAY_ASSUME_LINUX = {
-    "system.py",
+    "base/system.py",
     "alignment/reinforcement/vllm_sampler.py",  # it only compares a path with /dev/shm
     "evaluation/grading/sandbox_supervisor.py",  # the sandbox refuses other systems
     "backends/pool/preload.py",  # pools run only on the nodes of SLURM, or if CAN_FORK

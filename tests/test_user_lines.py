@@ -2,7 +2,7 @@
 
 import pytest
 
-from tokenmill.custom import blaming
+from tokenmill.config.custom import blaming
 from tokenmill.data.document import Document
 from tokenmill.data.filters.custom_code import call_judge
 from tokenmill.errors import TokenmillError

@@ -11,7 +11,8 @@ from typing import Any, Literal
 
 import pytest
 
-from tokenmill import config, recipes, values
+from tokenmill import recipes
+from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError, MissingExtraError
 
 CONFIGS = Path(__file__).parents[1] / "configs"
@@ -70,8 +71,8 @@ WRONG = [
 @pytest.mark.parametrize("mapping", FITTING)
 def test_workers_build_what_the_border_builds(mapping):
     built = values.build(Outer, mapping, "job")
-    assert built == config.build(Outer, mapping, "job")
-    assert repr(built) == repr(config.build(Outer, mapping, "job"))  # 1 == 1.0
+    assert built == yaml_values.build(Outer, mapping, "job")
+    assert repr(built) == repr(yaml_values.build(Outer, mapping, "job"))  # 1 == 1.0
     assert values.build(Outer, values.plain(built), "job") == built
 
 
@@ -81,20 +82,20 @@ def test_workers_refuse_what_the_border_refuses(mapping, where):
         values.build(Outer, mapping, "job")
     assert caught.value.where == f"job: {where}"
     with pytest.raises(ConfigError):
-        config.build(Outer, mapping, "job")
+        yaml_values.build(Outer, mapping, "job")
 
 
 @pytest.mark.not_quick
 def test_every_config_of_the_recipes_is_built_alike(tmp_path):
     (tmp_path / "input").write_text("x")
     for path in sorted((CONFIGS / "recipes").glob("*.yaml")):
-        inputs = config.load_yaml(str(path)).mapping["inputs"]
+        inputs = yaml_values.load_yaml(str(path)).mapping["inputs"]
         given = [f"inputs.{name}={tmp_path / 'input'}" for name in inputs]
         recipe = recipes.load_recipe(str(path), given, need_inputs=False)
         for job in recipe.jobs:
-            _, cls = config.load_entry(job.entry)
+            _, cls = yaml_values.load_entry(job.entry)
             built = values.build(cls, job.config, job.name)
-            assert repr(built) == repr(config.build(cls, job.config, job.name))
+            assert repr(built) == repr(yaml_values.build(cls, job.config, job.name))
 
 
 def test_a_kind_that_cannot_be_written_down_is_refused():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.data.trained.model_languages import languages_in
 from tokenmill.errors import ConfigError
 
@@ -27,20 +27,20 @@ REFUSED = {
 @pytest.mark.parametrize(("text", "message"), REFUSED.values(), ids=REFUSED)
 def test_refused(text, message):
     with pytest.raises(ConfigError, match=message) as caught:
-        config.parse_yaml(text, "recipe")
+        yaml_values.parse_yaml(text, "recipe")
     assert caught.value.where.startswith("recipe line ")
 
 
 def test_many_jobs_may_share_a_config():
     text = f"shared: &shared {list(range(200))}\n" + "".join(f"job{n}: *shared\n" for n in range(200))
-    assert config.parse_yaml(text, "recipe").mapping["job199"] == list(range(200))
+    assert yaml_values.parse_yaml(text, "recipe").mapping["job199"] == list(range(200))
 
 
 @pytest.mark.parametrize("value", ["!!int x", "&a [*a]"])
 def test_an_override_treats_it_as_any_invalid_yaml(value):
-    assert config.parse_override(f"a={value}") == (("a",), value)
+    assert yaml_values.parse_override(f"a={value}") == (("a",), value)
     with pytest.raises(ConfigError, match="not valid YAML"):
-        config.parse_override(f"a=[{value}]")
+        yaml_values.parse_override(f"a=[{value}]")
 
 
 def test_a_model_card_has_the_same_limits():

@@ -52,7 +52,7 @@ def __getattr__(name: str) -> object:
     try:
         module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
     except ModuleNotFoundError as error:
-        values = importlib.import_module(f"{__name__}.values")
+        values = importlib.import_module(f"{__name__}.config.values")
         raise values.missing_package(error.name or "", f"{__name__}.{name}") from error
     globals()[name] = module if name == "submitit" else getattr(module, name)
     return globals()[name]

@@ -31,7 +31,7 @@ A message says what happened, where, what was expected against what was found, a
 
 from typing import Any, Literal, NamedTuple
 
-from tokenmill.installer import extra_hint
+from tokenmill.base.installer import extra_hint
 
 __all__ = [
     "ConfigError",

@@ -136,6 +136,8 @@ class Finder:
             if name in _FOLDERS and PathFinder.find_spec(name, path) is None:
                 return ModuleSpec(name, None, is_package=True)
             return None
-        spec = (None if name in MODULES else PathFinder.find_spec(name, path)) or ModuleSpec(name, None)
+        spec = None if name in MODULES else PathFinder.find_spec(name, path)
+        if spec is None:
+            spec = ModuleSpec(name, None, is_package=name in _FOLDERS and name not in MODULES)
         spec.loader = _Loader(name, spec.origin or "")
         return spec

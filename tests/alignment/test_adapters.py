@@ -12,7 +12,7 @@ import transformers
 from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import files, run_job, write_model
 
-from tokenmill.checkpoint import open_pieces
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import TrainingError
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset

@@ -10,13 +10,14 @@ import safetensors.torch
 import torch
 from tools.lib.alignment_jobs import files, metrics_of, run_job, run_task, task_of, write_model, write_rows
 
-from tokenmill import checkpoint, recipes
+from tokenmill import recipes
 from tokenmill.alignment.configs import LoraConfig, OfflineConfig
 from tokenmill.alignment.examples import Example, read_file
 from tokenmill.alignment.planning.fit import choose, setup_of
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.presets import preset
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
@@ -26,11 +27,11 @@ SHORT = {"num_steps": 2, "batch_size": 4, "learning_rate": 0.01, "heldout_exampl
 
 
 def weights(outputs):
-    return checkpoint.open_pieces(outputs["checkpoint"]).tensors()
+    return tensor_files.open_pieces(outputs["checkpoint"]).tensors()
 
 
 def change_of(outputs):
-    return checkpoint.open_pieces(outputs["checkpoint"]).state.extra[CHANGE_KEY]
+    return tensor_files.open_pieces(outputs["checkpoint"]).state.extra[CHANGE_KEY]
 
 
 def distance(one, other):
@@ -116,7 +117,7 @@ def test_saved_modules_that_differ_untie_a_model(small, tmp_path):
     tensors = safetensors.torch.load(path.read_bytes())
     path.write_bytes(safetensors.torch.save(tensors | {key: tensors[key] + 1}))
     merged = run_job(MERGE, {}, tmp_path / "merge", adapter=files(path.parent), **inputs)
-    assert not checkpoint.open_pieces(merged["checkpoint"]).state.model["tied_embeddings"]
+    assert not tensor_files.open_pieces(merged["checkpoint"]).state.model["tied_embeddings"]
     assert torch.equal(weights(merged)["head.weight"], weights(merged)["embed.weight"] + 1)
     path.write_bytes(safetensors.torch.save(tensors | {key: tensors[key][:5].clone()}))
     with pytest.raises(FormatError, match=r"head\.weight does not fit"):

@@ -6,7 +6,7 @@ import transformers
 from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import run_job, write_model
 
-from tokenmill.checkpoint import open_pieces
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError
 from tokenmill.models.huggingface.families import read_config
 

@@ -11,8 +11,9 @@ from tools.lib.alignment_jobs import METHODS, metrics_of, run_job
 from tools.lib.parity_runs import TWO_RANKS
 from tools.lib.ranks import pool, succeeded
 
-from tokenmill import checkpoint, values
 from tokenmill.alignment import first_step
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import values
 from tokenmill.inference.gpu.first_step import compare_with_plain
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
 
@@ -35,7 +36,7 @@ def test_a_job_with_a_faulty_kernel_gives_the_bits_of_a_sound_one(method, small,
     verdicts = stored(tmp_path / "checked").values()
     assert [each.off for each in verdicts if each.outcome != "passed"] == [("swiglu",)]
     port = "reward_model" if method == "reward model" else "checkpoint"
-    weights = (checkpoint.open_pieces(each[port]).tensors() for each in (checked, sound))
+    weights = (tensor_files.open_pieces(each[port]).tensors() for each in (checked, sound))
     torch.testing.assert_close(*weights, rtol=0, atol=0)
     assert [each["loss"] for each in metrics_of(checked)] == [each["loss"] for each in metrics_of(sound)]
 

@@ -9,7 +9,7 @@ import pytest
 from tools.lib.alignment_jobs import files, run_task, task_of, write_rows
 from typer.testing import CliRunner
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.alignment.examples import Example, Examples, read_file
 from tokenmill.alignment.heldout.groups import MIN_USEFUL_GROUPS, HeldoutAmount, find_side
 from tokenmill.alignment.heldout.survey import split_questions
@@ -19,6 +19,7 @@ from tokenmill.alignment.rows import read_question
 from tokenmill.alignment.verdict.scores import MIN_QUESTIONS
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
 from tokenmill.tokens.tokenizer import train
 
@@ -234,7 +235,7 @@ def test_shards_files_and_tasks_do_not_change_the_split(tmp_path):
     ],
 )
 def test_the_defaults_of_an_edition(edition, settings, options, suffix):
-    values = config.load_yaml(recipes.find_recipe("sft"))
+    values = yaml_values.load_yaml(recipes.find_recipe("sft"))
     settings = ["inputs.conversations=hf://datasets/a/b", *settings]
     recipe = recipes.recipe_of_values(values, settings, need_inputs=False, edition=edition)
     [job] = [each for each in recipe.jobs if each.name == "examples"]

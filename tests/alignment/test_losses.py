@@ -22,9 +22,9 @@ from tokenmill.alignment.reinforcement.experience import (
     with_mean_lengths,
 )
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import SpecialTokens
-from tokenmill.values import build, plain
 
 TRL = json.loads((Path(__file__).parent / "trl_numbers.json").read_text())
 GIVEN = {name: torch.tensor(each, dtype=torch.float64) for name, each in TRL["inputs"].items()}

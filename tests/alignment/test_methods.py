@@ -24,17 +24,17 @@ from tools.lib.alignment_jobs import (
     write_rows,
 )
 
-from tokenmill import checkpoint
 from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.alignment.preferences.dpo import DpoConfig
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.kernels.checking.fast_paths import recording_use
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.run_folder.jobs.job import Sharding, TaskStopped
 from tokenmill.training.optimization.torch_optimizer import TorchOptimizer
-from tokenmill.values import build
 
 ROOT = Path(__file__).parents[2]
 MERGE = "tokenmill.alignment.adapters.run_merge"
@@ -47,7 +47,7 @@ def trained(method, small, folder, **config):
 
 
 def weights(outputs):
-    return checkpoint.open_pieces(outputs["checkpoint"]).tensors()
+    return tensor_files.open_pieces(outputs["checkpoint"]).tensors()
 
 
 @pytest.mark.parametrize("method", ["dpo", "kto", "reward model"])
@@ -127,7 +127,7 @@ def test_a_stop_saves_and_the_next_attempt_ends_alike(small, tmp_path):
     )
     with pytest.raises(TaskStopped):
         run_task("on_policy", config, task)
-    assert checkpoint.list_steps(task.progress_url) == [2]
+    assert tensor_files.list_steps(task.progress_url) == [2]
     resumed, whole = (trained("reinforce", small, tmp_path / name) for name in "ab")
     torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
     assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
@@ -140,7 +140,7 @@ def test_a_schedule_free_optimizer_hands_over_its_average_across_a_stop(method, 
     options = {"kind": "schedulefree.SGDScheduleFree", "weight_decay": 0}
     config = own | {"batch_size": 8, "num_steps": 3, "learning_rate": 0.01, "optimizer": options}
     config |= {"dtype": "float64", "heldout_every_steps": 1}
-    start = checkpoint.open_pieces(small[kind]["checkpoint"]).tensors()
+    start = tensor_files.open_pieces(small[kind]["checkpoint"]).tensors()
     expected = {name: torch.nn.Parameter(each.double()) for name, each in start.items()}
     plain = schedulefree.SGDScheduleFree(expected.values(), lr=0.01)
     plain.train()
@@ -167,7 +167,7 @@ def test_the_clock_saves_and_the_status_follows(small, tmp_path):
     task = task_of(tmp_path, small[METHODS["dpo"][1]])
     config = {"batch_size": 8, "num_steps": 3, "checkpoint_every_seconds": 1e-9}
     run_task(METHODS["dpo"][0], config, task)
-    assert checkpoint.list_steps(task.progress_url) == [2, 3]
+    assert tensor_files.list_steps(task.progress_url) == [2, 3]
     [status] = read_training_statuses(task.job_url)
     assert (status.step, status.checkpoint_step) == (3, 3)
     assert status.tokens_per_second > 0
@@ -252,8 +252,8 @@ def test_refusals(method, config, error, words, small, tmp_path):
 
 def test_models_that_do_not_belong(small, tmp_path):
     inputs, config = small["prompts"], METHODS["rloo"][2]
-    state = checkpoint.open_pieces(inputs["checkpoint"]).state
-    checkpoint.write_index(str(tmp_path / "other"), replace(state, extra={"tokenizer_sha256": "other"}), [])
+    state = tensor_files.open_pieces(inputs["checkpoint"]).state
+    tensor_files.write_index(str(tmp_path / "other"), replace(state, extra={"tokenizer_sha256": "other"}), [])
     with pytest.raises(IdentityError, match="input reference"):
         run_job("on_policy", config, tmp_path / "a", reference=files(tmp_path / "other"), **inputs)
     with pytest.raises(InputError, match="expected: a reward model"):

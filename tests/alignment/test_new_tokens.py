@@ -14,9 +14,9 @@ from gemma4_options import GEMMA4
 from tools.lib.alignment_jobs import files, metrics_of, run_job, write_model, write_rows
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint
 from tokenmill.alignment.adapter_card import build_card
-from tokenmill.checkpoint import Box, open_pieces
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.presets import preset
@@ -55,7 +55,7 @@ def write_base(folder, kind="untied", num_padding=0):
     }
     state = replace(state, model={**state.model, "vocab_size": state.model["vocab_size"] + num_padding})
     url = str(folder / "padded")
-    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     return model | {"checkpoint": files(folder / "padded")}
 
 

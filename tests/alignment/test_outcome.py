@@ -13,7 +13,6 @@ from alignment_ranks import gradients, stop_before_verdict
 from tools.lib.alignment_jobs import METHODS, run_job, run_task, task_of, write_rows
 from tools.lib.ranks import pool, succeeded
 
-from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example, Examples
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample
 from tokenmill.alignment.reinforcement.rewards import CheckerReward, FunctionReward, LengthReward, ModelReward
@@ -26,6 +25,7 @@ from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
 from tokenmill.alignment.verdict.outcome import decide, is_start_best, rank_step
 from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, Scores
 from tokenmill.alignment.verdict.wording import describe_outcome, list_doubts
+from tokenmill.checkpoint import tensor_files
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.tokens.files import load_tokenizer
@@ -320,7 +320,7 @@ def learned(labelled, tmp_path_factory):
 def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(learned):
     inputs, sizes = learned
     assert sizes == [8, 4, 8, 4]
-    tuning = checkpoint.open_pieces(inputs["checkpoint"]).state.extra["tuning"]
+    tuning = tensor_files.open_pieces(inputs["checkpoint"]).state.extra["tuning"]
     assert tuning["verdict"].startswith("Better: right answers went from 0 to 12 of 12 ")
     assert (tuning["outcome"], tuning["heldout"]["metric"]) == ("better", "loss")
 
@@ -330,7 +330,7 @@ def test_a_learned_task_is_better_and_its_answers_come_in_bounded_batches(learne
 def test_a_failing_checker_does_not_cost_the_result(name, labelled, tmp_path):
     with mock.patch.object(answers, name, side_effect=RecursionError):
         outputs = run_job("sft", {"num_steps": 1, "batch_size": 4}, tmp_path, **labelled)
-    assert "held-out loss" in checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]["verdict"]
+    assert "held-out loss" in tensor_files.open_pieces(outputs["checkpoint"]).state.extra["tuning"]["verdict"]
 
 
 @pytest.mark.slow_except("{}")
@@ -341,14 +341,14 @@ def test_a_failing_checker_does_not_cost_the_result(name, labelled, tmp_path):
 def test_an_end_during_a_long_verdict_costs_no_step(options, labelled, tmp_path, monkeypatch):
     monkeypatch.setattr(answers, "_MAX_SHOWN_TOKENS", 8)
     config = options | {"num_steps": 8, "batch_size": 4, "heldout_points": 8, "check_general_ability": False}
-    wanted = checkpoint.open_pieces(run_job("sft", config, tmp_path / "a", **labelled)["checkpoint"])
+    wanted = tensor_files.open_pieces(run_job("sft", config, tmp_path / "a", **labelled)["checkpoint"])
     task = task_of(tmp_path / "b", labelled)
     with mock.patch.object(Assessor, "conclude", side_effect=SystemExit), pytest.raises(SystemExit):
         run_task("sft", config, task)
     monkeypatch.setattr("tokenmill.alignment.loop._step", mock.Mock(side_effect=AssertionError))
     with pytest.raises(TaskStopped):
         run_task("sft", config, replace(task, attempt="b", stop_requested=lambda: True))
-    result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="c"))["checkpoint"])
+    result = tensor_files.open_pieces(run_task("sft", config, replace(task, attempt="c"))["checkpoint"])
     assert result.state.extra["tuning"] == wanted.state.extra["tuning"]
     torch.testing.assert_close(result.tensors(), wanted.tensors(), rtol=0, atol=0)
 
@@ -357,7 +357,7 @@ def test_an_end_during_a_long_verdict_costs_no_step(options, labelled, tmp_path,
 def test_a_job_of_an_earlier_release_keeps_its_best_step(learned, tmp_path, monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
     config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
-    state = checkpoint.open_pieces(run_job("sft", config, tmp_path, **learned[0])["checkpoint"]).state
+    state = tensor_files.open_pieces(run_job("sft", config, tmp_path, **learned[0])["checkpoint"]).state
     assert (state.step, state.extra["tuning"]["outcome"]) == (1, "worse")
 
 
@@ -378,12 +378,12 @@ def test_step_0_is_kept_also_after_a_checkpoint_without_scored_answers(options, 
 
     with mock.patch.object(Assessor, "begin_save", save_as_released), pytest.raises(TaskStopped):
         run_task("sft", config, replace(task, stop_requested=iter([False, True]).__next__))
-    checkpoint.remove(f"{task.progress_url}/best-000000")
-    result = checkpoint.open_pieces(run_task("sft", config, replace(task, attempt="b"))["checkpoint"])
+    tensor_files.remove(f"{task.progress_url}/best-000000")
+    result = tensor_files.open_pieces(run_task("sft", config, replace(task, attempt="b"))["checkpoint"])
     assert (result.state.step, result.state.extra["tuning"]["outcome"]) == (0, "unchanged")
     assert "interval" not in result.state.extra["tuning"]["heldout"]
     torch.testing.assert_close(
-        result.tensors(), checkpoint.open_pieces(inputs["checkpoint"]).tensors(), rtol=0, atol=0
+        result.tensors(), tensor_files.open_pieces(inputs["checkpoint"]).tensors(), rtol=0, atol=0
     )
 
 
@@ -393,7 +393,7 @@ def test_the_loss_of_the_chosen_answers_begins_as_that_of_the_reference(loss, sm
     inputs = small["labelled" if loss == "kto" else "preferences"]
     config = {"loss": loss, "num_steps": 1, "batch_size": 4, "learning_rate": 1e-8}
     outputs = run_job(METHODS["dpo"][0], config, tmp_path, **inputs)
-    tuning = checkpoint.open_pieces(outputs["checkpoint"]).state.extra["tuning"]
+    tuning = tensor_files.open_pieces(outputs["checkpoint"]).state.extra["tuning"]
     rows = Examples(inputs["examples"], "heldout", ["preferences", "labelled"], tokenizer.sha256).spread(99)
     chosen = [each.answers[0] for each in rows if each.columns.get("label", True)]
     expected = np.mean([-each.reference / each.num_scored for each in chosen])
@@ -413,7 +413,7 @@ def test_two_ranks_return_to_step_0(layout, learned, tmp_path):
     config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True, "parallel": layout}
     outputs = pool(2).run(gradients, "sft", config, tmp_path, inputs, mesh=ParallelConfig(**layout).mesh(2))
     result, start = (
-        checkpoint.open_pieces(each["checkpoint"]) for each in (succeeded(outputs)[0][1], inputs)
+        tensor_files.open_pieces(each["checkpoint"]) for each in (succeeded(outputs)[0][1], inputs)
     )
     assert "right answers went from" in result.state.extra["tuning"]["verdict"]
     torch.testing.assert_close(result.tensors(), start.tensors(), rtol=0, atol=0)
@@ -429,7 +429,7 @@ def test_two_ranks_stop_together_before_a_long_verdict(layout, labelled, tmp_pat
         for each in (gradients, stop_before_verdict)
     )
     assert steps == [1, 2]
-    wanted, result = (checkpoint.open_pieces(each["checkpoint"]) for each in (whole, resumed))
+    wanted, result = (tensor_files.open_pieces(each["checkpoint"]) for each in (whole, resumed))
     assert result.state.extra["tuning"]["verdict"] == wanted.state.extra["tuning"]["verdict"]
     torch.testing.assert_close(result.tensors(), wanted.tensors(), rtol=0, atol=0)
 
@@ -454,7 +454,7 @@ def test_two_ranks_give_the_same_verdict_on_a_checker(learned, tmp_path):
     one = run_job(module, config, tmp_path / "one", **inputs)
     two = pool(2).run(gradients, module, config, tmp_path / "two", inputs, mesh=ParallelConfig().mesh(2))
     first, second = (
-        checkpoint.open_pieces(each["checkpoint"]).state.extra["tuning"]
+        tensor_files.open_pieces(each["checkpoint"]).state.extra["tuning"]
         for each in (one, succeeded(two)[0][1])
     )
     assert first["verdict"] == second["verdict"]

@@ -14,7 +14,7 @@ from reported_gpu import REPORTED, world_on
 from tools.lib.alignment_jobs import task_of, write_sizes
 from typer.testing import CliRunner
 
-from tokenmill import storage, values
+from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import max_tokens_of
 from tokenmill.alignment.microbatches import balanced
@@ -25,6 +25,7 @@ from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
 from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
 from tokenmill.cli import app
+from tokenmill.config import values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware

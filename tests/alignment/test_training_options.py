@@ -8,7 +8,6 @@ import pytest
 import torch
 from tools.lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of
 
-from tokenmill import checkpoint
 from tokenmill.alignment import dropout, sft
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Answer, Example, Examples, cut_batches, tokenizer_sha256_of
@@ -16,11 +15,12 @@ from tokenmill.alignment.microbatches import Microbatch, rows_of
 from tokenmill.alignment.planning.fit import setup_of
 from tokenmill.alignment.planning.memory import layout_of
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.jobs.job import TaskStopped
-from tokenmill.values import build
 
 SHORT = {"num_steps": 3, "learning_rate": 0.01, "heldout_points": 0, "num_shown_answers": 0}
 SHORT |= {"check_general_ability": False, "num_scored_answers": 0}
@@ -29,7 +29,7 @@ DROPOUT = {"lora": {"rank": 2, "dropout": 0.3}}
 
 def weights(outputs, prefix="checkpoint/"):
     pieces = [each for port in outputs.values() for each in port if each.name.startswith(prefix)]
-    return checkpoint.open_pieces(pieces).tensors()
+    return tensor_files.open_pieces(pieces).tensors()
 
 
 @pytest.mark.not_quick
@@ -96,7 +96,7 @@ def test_a_kill_at_any_checkpoint_loses_no_kept_one(small, tmp_path, monkeypatch
     config = SHORT | DROPOUT | {"keep_checkpoints_every_steps": 2, "checkpoint_every_steps": 2}
     inputs = small["conversations"]
     expected = run_job("sft", config, tmp_path / "a", **inputs)
-    write_index = checkpoint.write_index
+    write_index = tensor_files.write_index
     killed = set()
 
     def kill_once(*moment):
@@ -109,7 +109,7 @@ def test_a_kill_at_any_checkpoint_loses_no_kept_one(small, tmp_path, monkeypatch
         write_index(folder, *arguments, **options)
         kill_once(folder, "after")
 
-    monkeypatch.setattr(checkpoint, "write_index", write_between_kills)
+    monkeypatch.setattr(tensor_files, "write_index", write_between_kills)
     resumed = None
     while resumed is None:
         with contextlib.suppress(SystemExit):

@@ -17,7 +17,6 @@ from tokenizers import models
 from tools.lib.alignment_jobs import METHODS, metrics_of, run_job, run_task, task_of, write_rows
 from tools.lib.ranks import pool, succeeded
 
-from tokenmill import checkpoint
 from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.preparing.templates import PLAIN_TEMPLATE
@@ -30,6 +29,7 @@ from tokenmill.alignment.verdict.wording import (
     describe_outcome,
     describe_result,
 )
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.cpu_decoder import CpuDecoder
 from tokenmill.models.transformer import Transformer
@@ -53,7 +53,7 @@ QUIET = {"num_shown_answers": 0, "check_general_ability": False}
 
 
 def opened(outputs):
-    return checkpoint.open_pieces(outputs.get("checkpoint") or outputs["reward_model"])
+    return tensor_files.open_pieces(outputs.get("checkpoint") or outputs["reward_model"])
 
 
 def prepared(small, folder, rows, **config):

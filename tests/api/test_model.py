@@ -11,8 +11,8 @@ import torch
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import allowed_code
 from tokenmill.cli import app
+from tokenmill.config import allowed_code
 from tokenmill.errors import ConfigError, ContextLengthError, InputError
 from tokenmill.kernels.checking.fast_paths import job_scope, recording_use
 

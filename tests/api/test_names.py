@@ -17,7 +17,7 @@ from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.running import RunKeywords
-from tokenmill.installer import extra_hint
+from tokenmill.base.installer import extra_hint
 
 PROGRAM = """
 import sys

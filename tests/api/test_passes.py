@@ -290,7 +290,7 @@ def test_the_runs_own_queue_says_whether_it_is_idle(run, monkeypatch):
 
 
 def test_an_index_that_cannot_be_written_is_refused_before_any_job(run, tmp_path, monkeypatch):
-    monkeypatch.setattr("tokenmill.object_store.local.write_partial", fail(OSError(errno.EROFS, "read-only")))
+    monkeypatch.setattr("tokenmill.storage.local.write_partial", fail(OSError(errno.EROFS, "read-only")))
     with pytest.raises(StorageError, match="the first search of a job"):
         run.search("word", "clean", work_dir=tmp_path / "work", **JOBS)
     assert not (tmp_path / "work").exists()

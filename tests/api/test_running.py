@@ -16,9 +16,9 @@ import pytest
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import config
 from tokenmill.api.arguments import build_overrides
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, FormatError, InputError, JobError
 
 RECIPE = """
@@ -190,7 +190,7 @@ def test_code_of_the_script_runs_only_in_its_process(monkeypatch):
 def test_an_override_keeps_its_value(value):
     [override] = build_overrides({"jobs.a.config.b": value})
     assert override.value == value
-    assert config.parse_override(str(override)) == (("jobs", "a", "config", "b"), value)
+    assert yaml_values.parse_override(str(override)) == (("jobs", "a", "config", "b"), value)
 
 
 def test_a_set_has_one_order_and_numpys_booleans_are_values():

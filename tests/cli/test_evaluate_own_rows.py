@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill.alignment.rows import RowEncoder
 from tokenmill.cli import app
-from tokenmill.config import Place
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import _prompt

@@ -14,8 +14,8 @@ import torch
 from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint
 from tokenmill.api.tuning.row_checks import check_rows
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.inference.quantization import kept_answers
 from tokenmill.models.gguf.reader import GgufModel
@@ -64,7 +64,7 @@ def made(tmp_path_factory):
 
 @pytest.mark.not_quick
 def test_the_default_keeps_every_bit_and_the_template(made, tmp_path):
-    trained = checkpoint.open_folder(f"{made}/full/latest/sft/checkpoint").tensors()
+    trained = tensor_files.open_folder(f"{made}/full/latest/sft/checkpoint").tensors()
     assert exported(made / "full", tmp_path / "a")["dtype"] == "float32"
     assert exported(f"{made}/full:sft.checkpoint", tmp_path / "b.gguf")["names"] == ["b.gguf"]
     exported(tmp_path / "b.gguf", tmp_path / "c")

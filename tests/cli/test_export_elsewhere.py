@@ -18,7 +18,7 @@ from tools.lib.hub_uploads import WritableHub
 from tools.lib.web_mock import Reply
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
@@ -57,7 +57,7 @@ def invoke(*words, code=0):
 
 def write_tuned(folder, tuning):
     write_model(folder)
-    opened = checkpoint.open_folder(str(folder / "model"))
+    opened = tensor_files.open_folder(str(folder / "model"))
     state = replace(opened.state, extra=opened.state.extra | {"tuning": tuning, CHANGE_KEY: 1.0})
     weights = ((name, opened.read(name)) for name in sorted(opened.names))
     write_checkpoint(str(folder / "checkpoint"), weights, state, 1 << 30)
@@ -232,7 +232,7 @@ def test_an_upload_is_private_resumes_and_is_read_back(tuned, tmp_path, writable
     assert card.data.base_model == "team/small"
     assert 'pipeline("text-generation", "me/mine")' in card.text
     model = transformers.AutoModelForCausalLM.from_pretrained("me/mine", cache_dir=tmp_path / "cache")
-    embedding = checkpoint.open_folder(str(tuned)).read("model.embed.weight")
+    embedding = tensor_files.open_folder(str(tuned)).read("model.embed.weight")
     assert torch.equal(model.get_input_embeddings().weight, embedding)
     assert "overwrites nothing" in invoke("export", tuned, "hf://me/mine", code=1)
 

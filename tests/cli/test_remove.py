@@ -15,13 +15,13 @@ from tools.faults.removal.search import find_traces, list_files, read_items, rea
 from typer.testing import CliRunner
 
 from tokenmill import storage
+from tokenmill.base.system import start_time
 from tokenmill.cli import app
 from tokenmill.data.removal import journal
 from tokenmill.data.text_index import TextShard
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.starts import read_starts
-from tokenmill.system import start_time
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables
 from tokenmill.tokens.tokenizer import Tokenizer

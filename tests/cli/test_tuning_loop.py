@@ -14,11 +14,12 @@ from safetensors.torch import load_file
 from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint, recipes
+from tokenmill import recipes
 from tokenmill.alignment.preparing.templates import PLAIN_TEMPLATE
 from tokenmill.api.saved_command import describe_command
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.models.huggingface.convert import HfModel
@@ -79,7 +80,7 @@ def test_a_stopped_run_has_the_model_of_its_newest_checkpoint(lora):
     (folder / "manifest.json").unlink()
     shutil.rmtree(folder / "progress/step-000002")
     assert "not finished, and the weights are those of step 1 of" in invoke("export", "runs/two", "stopped")
-    expected = checkpoint.open_folder("runs/one/latest/sft/checkpoint")
+    expected = tensor_files.open_folder("runs/one/latest/sft/checkpoint")
     torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
     assert HfModel("stopped").seq_len == expected.state.context_len
     assert "step 1 of" in invoke("generate", "runs/two", "a")
@@ -236,7 +237,7 @@ def test_imports_are_shared_and_gc_frees_what_can_go(monkeypatch):
     tune("b")
     assert shard("a").samefile(shard("b"))
     assert load_file(shard("a"))["model.embed.weight"].dtype == torch.bfloat16
-    imported = checkpoint.open_folder(str(shard("a").parent)).tensors()
+    imported = tensor_files.open_folder(str(shard("a").parent)).tensors()
     wide = {name: value.float() for name, value in HfModel("published").tensors()}
     torch.testing.assert_close(imported, wide, rtol=0, atol=0)
     assert "shared" in invoke("gc", "runs", "--dry-run")
@@ -283,8 +284,8 @@ def test_threads_are_a_share_of_the_cores_and_no_part_of_identities(monkeypatch,
     assert threads(recipes.load_recipe("sft", [*SETTINGS, "jobs.sft.resources.tasks=4"])) == [2]
     assert threads(recipes.load_recipe("sft", [*SETTINGS, "jobs.sft.resources.gpus=1"])) == [0]
     assert threads(replace(recipe, jobs=(*recipe.jobs, replace(recipe.jobs[-1], name="other")))) == [4, 4]
-    monkeypatch.setattr("tokenmill.system.count_cores", lambda: 8)
-    monkeypatch.setattr("tokenmill.system.read_core_quota", lambda: 0)
+    monkeypatch.setattr("tokenmill.base.system.count_cores", lambda: 8)
+    monkeypatch.setattr("tokenmill.base.system.read_core_quota", lambda: 0)
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     assert count_free_cores(0) == 3
 
@@ -300,8 +301,8 @@ def test_threads_are_a_share_of_the_cores_and_no_part_of_identities(monkeypatch,
 
 
 def test_resume_chooses_threads_anew_until_a_job_has_begun(monkeypatch):
-    monkeypatch.setattr("tokenmill.system.count_cores", lambda: 8)
-    monkeypatch.setattr("tokenmill.system.read_core_quota", lambda: 0)
+    monkeypatch.setattr("tokenmill.base.system.count_cores", lambda: 8)
+    monkeypatch.setattr("tokenmill.base.system.read_core_quota", lambda: 0)
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     tune("a")
     folder = Path(folders_of("runs/a")["sft"].url)
@@ -326,7 +327,7 @@ def test_the_best_step_ranks_a_sweep_and_gc_removes_its_copy():
     invoke(*run, *(f"--set={each}" for each in settings))
     folders = folders_of("runs/a")
     rows = summarise_sweep("runs/a", dict.fromkeys(folders, "complete"))["rows"]
-    states = [checkpoint.open_folder(f"runs/a/latest/{row['job']}/checkpoint").state for row in rows]
+    states = [tensor_files.open_folder(f"runs/a/latest/{row['job']}/checkpoint").state for row in rows]
     assert min(state.step for state in states) < 4
     results = [state.extra["tuning"]["changes"]["loss"]["after"] for state in states]
     assert [row["value"] for row in rows] == pytest.approx(results)

@@ -4,10 +4,11 @@ import pkgutil
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.recipes.budget.config import BudgetConfig
 
-PLACE = config.Place("mine.yaml")
+PLACE = yaml_values.Place("mine.yaml")
 
 
 def released(name):
@@ -41,7 +42,7 @@ def test_external_models_and_encoders_are_imported(tmp_path):
 
 @pytest.mark.not_quick
 def test_a_budget_is_split_as_in_a_loaded_recipe():
-    file = config.load_yaml(recipes.find_recipe("chat-model")).mapping
+    file = yaml_values.load_yaml(recipes.find_recipe("chat-model")).mapping
     jobs = {name: job for name, job in file["jobs"].items() if "${" not in str(job)}
     budget = BudgetConfig(minutes=60, cpus=2)
     _, _, split = released("budgeting.section:with_budget")(budget, jobs, {}, PLACE, need_inputs=False)

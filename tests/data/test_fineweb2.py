@@ -9,6 +9,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.fineweb2_languages import language_codes, rules_of
 from tokenmill.data.filters.symbol_lines import SymbolLines, SymbolLinesConfig
@@ -17,7 +18,6 @@ from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
-from tokenmill.values import Place
 
 PLACE = Place("recipe", ("jobs", "one", "config"))
 GERMAN = (

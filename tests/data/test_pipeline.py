@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.config import build
+from tokenmill.config.yaml_values import build
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.gopher_quality import GopherQualityConfig

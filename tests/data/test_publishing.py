@@ -22,10 +22,10 @@ from tokenmill.data.publishing import destination
 from tokenmill.data.publishing.columns import infer_type, merge_types
 from tokenmill.data.publishing.destination import list_data_files
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.object_store import hub_upload
-from tokenmill.object_store.hub_upload import HubUpload
 from tokenmill.recipes.editions import file_of_edition
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage import hub_upload
+from tokenmill.storage.hub_upload import HubUpload
 
 # huggingface_hub calls its HTTP client in a deprecated way.
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")
@@ -81,7 +81,7 @@ def writable(hub, tmp_path, monkeypatch):
             "HF_HUB_DISABLE_TELEMETRY": True,
         }.items():
             monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
-        monkeypatch.setattr("tokenmill.object_store.hub_upload.FILES_PER_COMMIT", 2)
+        monkeypatch.setattr("tokenmill.storage.hub_upload.FILES_PER_COMMIT", 2)
         yield mock
 
 

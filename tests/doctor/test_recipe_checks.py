@@ -10,10 +10,11 @@ from stage_programs import checking_on_cpu, wrong_paged_attention
 from tools.lib.tasks import new_task
 from typer.testing import CliRunner
 
-from tokenmill import cli, config, recipes
+from tokenmill import cli, recipes
 from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.doctor import DoctorOptions, _make_recipe_executor
+from tokenmill.config import yaml_values
 from tokenmill.doctor.recipe import job
 from tokenmill.doctor.recipe.planning import plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
@@ -33,7 +34,7 @@ def plan(name, *overrides, jobs=()):
 
 def check(gang, run_dir):
     [node] = lay_out(gang, str(run_dir)).values()
-    job.run(config.build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
+    job.run(yaml_values.build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
     return read_job_result(node.job, node.folder, "", "logs")
 
 
@@ -44,7 +45,7 @@ def model(trained_model):
 
 def test_a_gang_has_the_sizes_layout_and_resources_of_its_job_but_no_inputs():
     [gang] = plan("llama-8b", "jobs.train.config.seq_len=4096")["train"].jobs
-    built = config.build(job.JobCheckConfig, gang.config, "test")
+    built = yaml_values.build(job.JobCheckConfig, gang.config, "test")
     assert built.models["checkpoint"].num_parameters == 8_030_261_248  # Llama 3 8B
     assert (built.pretraining.seq_len, built.pretraining.parallel.tp) == (4096, 2)
     own = gang.resources
@@ -108,7 +109,7 @@ def test_a_wrong_kernel_of_an_engine_is_a_fault_with_its_name(model, tmp_path):
 @pytest.mark.parametrize("name", ["moe-30b", "own-model", "chat-model", "train-and-evaluate", "mamba-2"])
 def test_the_gangs_of_shipped_recipes_have_valid_configs(name):
     for gang in plan(name).values():
-        assert config.build(job.JobCheckConfig, gang.jobs[0].config, name).models
+        assert yaml_values.build(job.JobCheckConfig, gang.jobs[0].config, name).models
 
 
 @pytest.mark.slow

@@ -11,8 +11,9 @@ import pexpect
 import pytest
 from typer.testing import CliRunner
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.cli import COMMANDS, app
+from tokenmill.config import yaml_values
 from tokenmill.editing.completion import _find_job_keys, _find_short_keys, complete
 from tokenmill.editing.keys import list_recipe_keys
 from tokenmill.editing.schemas import load_schema
@@ -97,14 +98,16 @@ def test_candidates(line, expected, folder, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["own-model", "chat-model", "sft", "web"])
 def test_a_short_key_means_the_same_to_the_loader(name):
-    keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(recipes.find_recipe(name)).mapping)
+    keys = list_recipe_keys(load_schema("recipe"), yaml_values.load_yaml(recipes.find_recipe(name)).mapping)
     for short, key in _find_short_keys({key.name: key for key in keys}).items():
         assert recipes.full_overrides(name, [f"{short}=1"]) == [f"{key.name}=1"]
 
 
 @pytest.mark.slow
 def test_the_short_keys_of_a_job_mean_the_same_to_the_loader():
-    keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(recipes.find_recipe("own-model")).mapping)
+    keys = list_recipe_keys(
+        load_schema("recipe"), yaml_values.load_yaml(recipes.find_recipe("own-model")).mapping
+    )
     for short, key in _find_job_keys({key.name: key for key in keys}, "train.").items():
         assert recipes.full_overrides("own-model", [f"{short}=1"]) == [f"{key.name}=1"]
 

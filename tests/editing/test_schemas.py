@@ -12,8 +12,9 @@ from tools.lib.reference.files import find_stale_files
 from tools.lib.reference.typos import SHIPPED, misspell
 from typer.testing import CliRunner
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.editing import schemas
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.loading import _RecipeFile
@@ -32,7 +33,7 @@ def invoke(*words):
 
 def recipe_with(job):
     other = f"{{{PIPELINE}, layout: array, resources: {{cpus: 2}}, config: {{blocks: [{{kind: ftfy}}]}}}}"
-    return config.parse_yaml(f"name: a\ninputs: {{a: null}}\njobs: {{b: {other}, c: {{{job}}}}}", "test")
+    return yaml_values.parse_yaml(f"name: a\ninputs: {{a: null}}\njobs: {{b: {other}, c: {{{job}}}}}", "test")
 
 
 @pytest.mark.not_quick
@@ -55,14 +56,14 @@ def test_the_command_prints_a_valid_schema(name):
 @pytest.mark.not_quick
 @pytest.mark.parametrize("file", SHIPPED)
 def test_a_shipped_file_passes(file):
-    errors = VALIDATORS[SHIPPED[file]].iter_errors(config.load_yaml(str(ROOT / file)).mapping)
+    errors = VALIDATORS[SHIPPED[file]].iter_errors(yaml_values.load_yaml(str(ROOT / file)).mapping)
     assert [f"{error.json_path}: {error.message}" for error in errors] == []
 
 
 @pytest.mark.slow_except("configs/recipes/quickstart.yaml", "slurm/example_pyxis.yaml")
 @pytest.mark.parametrize("file", SHIPPED)
 def test_every_misspelt_key_fails(file):
-    typos = dict(misspell(config.load_yaml(str(ROOT / file)).mapping))
+    typos = dict(misspell(yaml_values.load_yaml(str(ROOT / file)).mapping))
     assert typos
     assert [key for key, values in typos.items() if VALIDATORS[SHIPPED[file]].is_valid(values)] == []
 
@@ -70,7 +71,7 @@ def test_every_misspelt_key_fails(file):
 @pytest.mark.slow
 def test_the_plan_finds_misspelt_keys_in_the_values_of_a_switch(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    values = config.load_yaml(str(ROOT / "configs/recipes/smollm3-whole.yaml")).mapping
+    values = yaml_values.load_yaml(str(ROOT / "configs/recipes/smollm3-whole.yaml")).mapping
     laptop = next(each for each in values["options"] if isinstance(each, dict) and each["name"] == "laptop")
     typos = dict(misspell(laptop["set"]))
     assert len(typos) > 50

@@ -24,7 +24,6 @@ from tokenmill.executors.launch import launches_of
 from tokenmill.executors.run_state import job_status
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import Stop
-from tokenmill.object_store.sharing import user_name
 from tokenmill.operations import cancel as cancelling
 from tokenmill.operations.cancel import cancel
 from tokenmill.operations.explain import explain
@@ -33,6 +32,7 @@ from tokenmill.operations.prometheus import render
 from tokenmill.operations.watch import Watcher
 from tokenmill.run_folder.leases import Heartbeat, LaunchMonitor, machine_id, start_time
 from tokenmill.run_folder.reading import driver_of
+from tokenmill.storage.sharing import user_name
 
 ME = user_name(os.getuid())
 COLLEAGUE = "54321"

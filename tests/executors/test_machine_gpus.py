@@ -13,7 +13,7 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.mpi import rank as mpi_rank
 from tokenmill.backends.mpi.executor import MpiExecutor
 from tokenmill.backends.processes import ProcessesExecutor
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors import machine_gpus as gpus
 from tokenmill.executors.control.driver import run_recipe

@@ -32,7 +32,7 @@ from served import (
     text_of,
 )
 
-from tokenmill.config import build
+from tokenmill.config.yaml_values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.endpoint import (
@@ -45,9 +45,9 @@ from tokenmill.inference.endpoint import (
     TextScoreRequest,
 )
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.object_store.network.proxies import find_proxy
-from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations.alerts import webhook
+from tokenmill.storage.network.proxies import find_proxy
+from tokenmill.storage.web_client import Access, WebClient
 
 KEY = "sk-0123456789abcdef"
 

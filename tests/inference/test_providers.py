@@ -11,14 +11,14 @@ from served import serving
 
 import tokenmill
 from tokenmill.alignment.reinforcement.judge import JudgeHistory, rate_cases
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, EndpointError, InputError
 from tokenmill.inference.batch.backends import EndpointBackend
 from tokenmill.inference.batch.rows import BatchRequest
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Clock, Endpoint, TextPrompt, sender
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.object_store.retries import Backoff
-from tokenmill.values import plain
+from tokenmill.storage.retries import Backoff
 
 
 def error(message, status=400, **fields):

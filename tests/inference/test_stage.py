@@ -12,7 +12,7 @@ from stage_programs import answers, by_gang
 from tools.lib.ranks import pool, succeeded
 from trained import TrainedModel
 
-from tokenmill.checkpoint import Box, State, open_pieces, write_index, write_shard
+from tokenmill.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.stage import load_stage

@@ -98,8 +98,8 @@ def test_the_error_names_both_places_after_one_request(hub: Any, reply: Reply | 
 
 def test_a_silent_hub_is_not_waited_for(hub: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     is_over = threading.Event()
-    monkeypatch.setattr("tokenmill.object_store.hub.HubStore.model_name", lambda *_: is_over.wait())
-    monkeypatch.setattr("tokenmill.object_store.hub._LOOKUP_SECONDS", 0.01)
+    monkeypatch.setattr("tokenmill.storage.hub.HubStore.model_name", lambda *_: is_over.wait())
+    monkeypatch.setattr("tokenmill.storage.hub._LOOKUP_SECONDS", 0.01)
     with pytest.raises(InputError, match="no such path, and the Hub did not answer"):
         path_or_hub("team/mnie")
     is_over.set()

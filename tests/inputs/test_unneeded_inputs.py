@@ -4,7 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.inputs.finder import HOME
 from tokenmill.recipes.loading import find_recipe, load_for_estimate, load_recipe, recipe_of_values
 
@@ -21,7 +22,7 @@ def store(monkeypatch):
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in HOME.glob("configs/recipes/*.yaml")))
 def test_no_input_of_a_shipped_recipe_is_listed(store, name):
-    inputs = config.load_yaml(find_recipe(name)).mapping.get("inputs", {})
+    inputs = yaml_values.load_yaml(find_recipe(name)).mapping.get("inputs", {})
     load_recipe(name, [f"inputs.{key}=memory://unneeded/{key}" for key in inputs], need_inputs=False)
     store.assert_not_called()
 
@@ -35,7 +36,7 @@ def test_no_run_is_asked_for_the_tokenizer_of_its_model(store):
         "config": {"inputs": ["a", "b"], "config_from": "a"},
     }
     values = {"name": "r", "inputs": {"a": model}, "jobs": {"merge": merge}}
-    recipe_of_values(config.Values(values, config.Place("r")), need_inputs=False)
+    recipe_of_values(yaml_values.Values(values, yaml_values.Place("r")), need_inputs=False)
     store.assert_not_called()
 
 

@@ -7,7 +7,7 @@ import pytest
 from remote_inputs import DUMP, dump, ids, lines, outputs, read
 
 from tokenmill import recipes, storage
-from tokenmill.config import parse_override
+from tokenmill.config.yaml_values import parse_override
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.listing import locations as listing
 from tokenmill.listing.locations import files_of_paths, list_input

@@ -15,8 +15,8 @@ from small_tokenizers import make
 from tools.lib.alignment_jobs import run_job
 from tools.lib.tasks import piece_of
 
-from tokenmill import checkpoint
 from tokenmill.alignment.planning.origins import sizes_at
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.inference.configs import EngineConfig
@@ -149,7 +149,7 @@ def test_all_readers_find_the_model_that_the_import_writes(form, tmp_path):
 
     pieces = tuple(piece_of(Path(url), name=name) for name, url in listed(folder).items())
     written = run_job(IMPORT, {}, tmp_path / "import", model=pieces)["checkpoint"]
-    state = checkpoint.open_pieces(written).state
+    state = tensor_files.open_pieces(written).state
     assert {name: state.model[name] for name in SIZES} == SIZES
     assert state.extra["config"]["seq_len"] == CONTEXT
     sha256 = state.extra["tokenizer_sha256"]

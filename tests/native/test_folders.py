@@ -44,9 +44,9 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
 @pytest.mark.not_quick
 def test_a_copy_of_the_package_loads_what_was_compiled_before(tmp_path: Path) -> None:
     installed = tmp_path / "installed/tokenmill"
-    shutil.copytree(folders.PACKAGE / "native", installed / "native", ignore=shutil.ignore_patterns("__py*"))
-    for name in ("deferred.py", "errors.py", "environment.py", "installer.py", "internals.py", "system.py"):
-        shutil.copy(folders.PACKAGE / name, installed)
+    for name in ("base", "native"):
+        shutil.copytree(folders.PACKAGE / name, installed / name, ignore=shutil.ignore_patterns("__py*"))
+    shutil.copy(folders.PACKAGE / "errors.py", installed)
     (installed / "__init__.py").touch()
     (installed / "kernel.py").write_text(KERNEL)
     for name in ("first", "second"):

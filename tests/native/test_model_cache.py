@@ -40,7 +40,7 @@ def written(*key):
 
 @pytest.mark.parametrize("is_local", [True, False])
 def test_arrays_are_aligned_private_and_outlive_their_file(monkeypatch, is_local):
-    monkeypatch.setattr("tokenmill.system.is_local_disk", lambda _: is_local)
+    monkeypatch.setattr("tokenmill.base.system.is_local_disk", lambda _: is_local)
     values, arrays = written().read()
     assert entry()._path.stat().st_mode & 0o777 == 0o400
     entry()._path.unlink()
@@ -109,7 +109,7 @@ def test_nothing_is_written_beyond_the_limit(monkeypatch, notes):
 
 
 def test_a_quota_is_left_free_and_tried_again_only_later(notes):
-    with mock.patch("tokenmill.system.allocate", side_effect=OSError(errno.EDQUOT, "over quota")):
+    with mock.patch("tokenmill.base.system.allocate", side_effect=OSError(errno.EDQUOT, "over quota")):
         assert written().read() is None
     [claim] = cache_folder().iterdir()
     assert (claim.stat().st_size, written().read()) == (0, None)

@@ -8,7 +8,7 @@ import numba
 import numpy as np
 import pytest
 
-from tokenmill import internals
+from tokenmill.base import internals
 from tokenmill.native import linking, shortcuts
 
 pytestmark = pytest.mark.not_quick

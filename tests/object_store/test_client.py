@@ -9,9 +9,9 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.object_store import client
-from tokenmill.object_store.client import Client, Policy, RefusedError
-from tokenmill.object_store.s3 import S3Store
+from tokenmill.storage import client
+from tokenmill.storage.client import Client, Policy, RefusedError
+from tokenmill.storage.s3 import S3Store
 
 HASTY = Policy(deadline_seconds=0.3, first_deadline_seconds=0.2, first_wait_seconds=0.02)
 

@@ -8,8 +8,8 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.object_store.client import Client
-from tokenmill.object_store.files import S3Reader
+from tokenmill.storage.client import Client
+from tokenmill.storage.files import S3Reader
 
 BIG = random.Random(0).randbytes(21 << 20)
 
@@ -115,7 +115,7 @@ def test_uploads_of_the_dead_are_found(s3_proxy: Any, s3_url: str) -> None:
 def test_large_objects_are_read_in_pieces(
     s3_proxy: Any, s3_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tokenmill.object_store.s3._MAX_GET_BYTES", 1000)
+    monkeypatch.setattr("tokenmill.storage.s3._MAX_GET_BYTES", 1000)
     storage.write_atomic(f"{s3_url}/x", BIG[:1001])
     assert storage.read_bytes(f"{s3_url}/x") == BIG[:1001]
     storage.write_atomic(f"{s3_url}/x", BIG[:1000])

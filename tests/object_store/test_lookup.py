@@ -12,7 +12,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
-from tokenmill.object_store import lookup
+from tokenmill.storage import lookup
 
 
 @pytest.fixture

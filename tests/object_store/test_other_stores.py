@@ -11,11 +11,11 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, StorageError
-from tokenmill.object_store import client
-from tokenmill.object_store.files import part_bytes
-from tokenmill.object_store.s3 import S3Store
 from tokenmill.run_folder.graph import refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.storage import client
+from tokenmill.storage.files import part_bytes
+from tokenmill.storage.s3 import S3Store
 
 
 @pytest.mark.parametrize(("stored", "is_own"), [(b"mine", True), (b"theirs", False)])

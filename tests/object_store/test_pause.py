@@ -5,9 +5,9 @@ from remote_inputs import DUMP, dump, ids, invoke, read
 from tools.lib.web_mock import Reply
 
 from tokenmill import storage
-from tokenmill.object_store.pause import ACTIVE_PAUSES
 from tokenmill.run_folder.files.job_pause import open_pause
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.pause import ACTIVE_PAUSES
 
 
 @pytest.mark.not_quick
@@ -18,7 +18,7 @@ from tokenmill.run_folder.reading import folders_of
 def test_another_task_waits_before_its_first_request(
     is_common_crawl, refusal, seconds, web, waits, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("tokenmill.object_store.web_client._BUSY_BY_403", ("127.0.0.1",) * is_common_crawl)
+    monkeypatch.setattr("tokenmill.storage.web_client._BUSY_BY_403", ("127.0.0.1",) * is_common_crawl)
     dump(web.root)
     refusals = [refusal]
     web.fault = lambda path, first: refusals.pop() if refusals and ACTIVE_PAUSES else None

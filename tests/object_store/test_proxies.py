@@ -6,10 +6,10 @@ import pytest
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Mail
-from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations import notify
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.web_client import Access, WebClient
 
 
 @pytest.fixture

@@ -12,14 +12,14 @@ import pytest
 from tokenmill.errors import EndpointError, NetworkError
 from tokenmill.executors.sites.site import Mail
 from tokenmill.inference.endpoint import Clock, Endpoint, EndpointConfig
-from tokenmill.object_store import retries
-from tokenmill.object_store.client import Client
-from tokenmill.object_store.retries import Backoff, read_retry_after
-from tokenmill.object_store.web_client import Access, WebClient
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.outbox import Outbox
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage import retries
+from tokenmill.storage.client import Client
+from tokenmill.storage.retries import Backoff, read_retry_after
+from tokenmill.storage.web_client import Access, WebClient
 
 DATE = "Sun, 06 Nov 1994 08:49:37 GMT"  # the example of RFC 9110, 5.6.7
 EVENT = Event(kind="restart", job="train", text="again", key="1")

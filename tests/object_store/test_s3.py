@@ -9,8 +9,8 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
-from tokenmill.object_store.client import Client
-from tokenmill.object_store.s3 import S3Store
+from tokenmill.storage.client import Client
+from tokenmill.storage.s3 import S3Store
 
 
 def on_seaweed(test: Any) -> Any:

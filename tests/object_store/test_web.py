@@ -14,9 +14,9 @@ from tools.lib.web_mock import Reply, WebMock
 from tokenmill import storage
 from tokenmill.data.readers import Account, read_documents
 from tokenmill.errors import InputChangedError, InputError, NetworkError, StorageError
-from tokenmill.object_store import web as web_module
 from tokenmill.run_folder.evidence.failures import error_class, quarantine_reason
 from tokenmill.run_folder.jobs.job import Piece, Resources
+from tokenmill.storage import web as web_module
 
 DATA = random.Random(0).randbytes(3_000_000)
 MAKERS = {
@@ -43,7 +43,7 @@ def pieces_of(url, num_bytes, count, version=""):
 @pytest.mark.not_quick
 @pytest.mark.parametrize("server", ["plain", "refusing", "cutting", "no ranges", "no lengths"])
 def test_any_seek_and_read_gives_the_bytes_of_the_file(web, server, monkeypatch):
-    monkeypatch.setattr("tokenmill.object_store.ranges._MAX_CACHED_BLOCKS", 4)
+    monkeypatch.setattr("tokenmill.storage.ranges._MAX_CACHED_BLOCKS", 4)
     web.refused_share = 0.3 * (server == "refusing")
     web.cut_bytes = 50_000 * (server == "cutting")
     web.has_ranges, web.has_lengths = not server.startswith("no "), server != "no lengths"
@@ -147,7 +147,7 @@ def test_a_failing_file_system_is_never_damage(url, monkeypatch, tmp_path):
 
     data, account = table(range(400)), Account()
     monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.open", lambda *_: Failing(data))
-    monkeypatch.setattr("tokenmill.object_store.lookup.open_file", lambda *_: Failing(data))
+    monkeypatch.setattr("tokenmill.storage.lookup.open_file", lambda *_: Failing(data))
     with pytest.raises(NetworkError if "://" in url else OSError, match="the server is gone"):
         list(read_documents(pieces_of(url, len(data), 1), account=account))
     assert account.broken == {}

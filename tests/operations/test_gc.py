@@ -18,12 +18,12 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.object_store.ranges import input_errors
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import repair, verify
 from tokenmill.run_folder.leases import start_time
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.ranges import input_errors
 
 
 class Queue(ProcessesExecutor):

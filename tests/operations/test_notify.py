@@ -10,11 +10,11 @@ import pytest
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Mail
-from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.notify import Alert, Notice, channels, send_all
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.retries import Backoff
 
 NOTICE = Notice(
     run="/runs/é 1",

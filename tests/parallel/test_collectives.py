@@ -10,6 +10,7 @@ from collective_programs import messages, moves, ring
 from parallel_programs import axis_sums, lost_peer, reduces
 from tools.lib.ranks import pool, succeeded
 
+from tokenmill.base.system import LOOPBACK_INTERFACE
 from tokenmill.errors import GangError
 from tokenmill.parallel.collectives import (
     Store,
@@ -26,7 +27,6 @@ from tokenmill.parallel.collectives import (
 )
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.evidence.records import AttemptFailure
-from tokenmill.system import LOOPBACK_INTERFACE
 
 CPU = torch.device("cpu")
 

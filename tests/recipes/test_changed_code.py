@@ -13,9 +13,9 @@ import pytest
 from training_programs import write_tokens
 
 import tokenmill
-from tokenmill import allowed_code, values
-from tokenmill.code_digests import class_digests
-from tokenmill.custom import import_custom
+from tokenmill.base.code_digests import class_digests
+from tokenmill.config import allowed_code, values
+from tokenmill.config.custom import import_custom
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 
 LAYER = """

@@ -8,11 +8,12 @@ import small_tokenizers
 from tokenizers.processors import TemplateProcessing
 from typer.testing import CliRunner
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.encoding import read_unweighted
 from tokenmill.cli import app
 from tokenmill.cli.parsing.other_commands import translate_command
+from tokenmill.config import yaml_values
 from tokenmill.data.readers import Account
 from tokenmill.data.tokenize import _find_appended_ids
 from tokenmill.evaluation.tasks.items import whole_file
@@ -40,8 +41,8 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 def convert(line, *changes, code=0, **keys):
     name, *flags = line.split()
-    values = config.load_yaml(str(Path(__file__).parent / "peer_configs" / name))
-    Path("peer.yaml").write_text(json.dumps(config.override(values, changes).mapping | keys))
+    values = yaml_values.load_yaml(str(Path(__file__).parent / "peer_configs" / name))
+    Path("peer.yaml").write_text(json.dumps(yaml_values.override(values, changes).mapping | keys))
     done = CliRunner().invoke(app, ["convert", "peer.yaml", *flags])
     assert done.exit_code == code, done.output
     assert "unexpected" not in done.output
@@ -62,7 +63,7 @@ def test_a_pretraining_has_the_stages_and_defaults_of_nanotron():
 
 def test_the_flag_of_the_vocabulary_reaches_the_written_model():
     convert(NANOTRON)
-    values = config.load_yaml(str(RECIPE))
+    values = yaml_values.load_yaml(str(RECIPE))
     overrides = translate_flags(values, [TypedFlag("vocab-size", ("512",))], NodeFacts())
     assert overrides == ["jobs.train.config.model.vocab_size=512"]
 
@@ -90,7 +91,7 @@ def test_a_value_of_trl_means_the_same_in_a_file_and_as_a_flag(name, value):
         f"{key}={value}",
         lr_scheduler_kwargs={"min_lr_rate": 0.1},
     )
-    overrides = translate_flags(config.load_yaml(str(RECIPE)), [TypedFlag(key, (value,))], NodeFacts())
+    overrides = translate_flags(yaml_values.load_yaml(str(RECIPE)), [TypedFlag(key, (value,))], NodeFacts())
     assert overrides
     converted, flagged = (load_recipe(str(RECIPE), each, need_inputs=False) for each in ([], overrides))
     assert [job.config for job in flagged.jobs] == [job.config for job in converted.jobs]
@@ -270,7 +271,7 @@ def write_rows(*names):
 
 
 def read_inputs():
-    return config.load_yaml(str(RECIPE)).mapping["inputs"]
+    return yaml_values.load_yaml(str(RECIPE)).mapping["inputs"]
 
 
 @pytest.mark.not_quick
@@ -360,7 +361,7 @@ def test_fractions_unequal_columns_and_repeated_sources_are_lost(key):
 def test_only_the_chosen_columns_are_read():
     write_rows("a.jsonl")
     convert(SFT, datasets=[{"path": "a.jsonl", "columns": ["messages"]}])
-    options = config.build(PrepareConfig, load_options("examples"), "examples")
+    options = yaml_values.build(PrepareConfig, load_options("examples"), "examples")
     ((_, row, *_),) = read_unweighted(options, [whole_file(storage.absolute("a.jsonl"))], Account())
     assert list(row) == ["messages"]
 
@@ -399,7 +400,7 @@ def test_a_file_is_never_overwritten():
 def test_text_stays_text(template):
     convert(SFT, chat_template=template, dataset_name="${HOME}/a\nname: b", **{"odd\u2028jobs": 1})
     assert load_options("examples")["chat_template"] == template
-    assert config.load_yaml(str(RECIPE)).mapping["inputs"]["rows"] is None
+    assert yaml_values.load_yaml(str(RECIPE)).mapping["inputs"]["rows"] is None
 
 
 def test_the_paths_of_a_config_are_not_opened(monkeypatch):
@@ -448,5 +449,5 @@ def test_the_defaults_of_open_r1_are_not_listed_as_lost():
 @pytest.mark.parametrize("use_cpu", [False, True])
 def test_memory_is_requested_only_where_the_plan_does_not_raise_it(use_cpu):
     convert(SFT, use_cpu=use_cpu)
-    resources = config.load_yaml(str(RECIPE)).mapping["jobs"]["sft"]["resources"]
+    resources = yaml_values.load_yaml(str(RECIPE)).mapping["jobs"]["sft"]["resources"]
     assert resources.get("memory_bytes") == (6_000_000_000 if use_cpu else None)

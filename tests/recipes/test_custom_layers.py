@@ -12,8 +12,9 @@ import pytest
 from training_programs import write_tokens
 from typer.testing import CliRunner
 
-from tokenmill import allowed_code, recipes
+from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.config import allowed_code
 from tokenmill.errors import ConfigError
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.frozen.modules import UserModules

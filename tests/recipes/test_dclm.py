@@ -6,8 +6,9 @@ from collections import Counter
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.config import yaml_values
 from tokenmill.data.document import Document
 from tokenmill.data.pipeline import BLOCKS, PipelineConfig
 from tokenmill.executors.control.driver import run_recipe
@@ -50,7 +51,7 @@ def test_comments_and_descriptions_of_images_stay_and_lines_are_corrected_as_by_
     )
     job = next(job for job in recipes.load_recipe("dclm", need_inputs=False).jobs if job.name == "filter")
     documents = iter([Document(id="a", text=html)])
-    for block in config.build(PipelineConfig, job.config, config.Place("dclm")).blocks:
+    for block in yaml_values.build(PipelineConfig, job.config, yaml_values.Place("dclm")).blocks:
         if block.kind not in ("url", "language"):
             documents = BLOCKS[type(block)](block).run(documents)
     [kept] = documents

@@ -8,7 +8,7 @@ from served import serving
 from trained import TEXTS, write_checkpoints
 
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.config import load_yaml
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.recipes import load_recipe
 

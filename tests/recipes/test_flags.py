@@ -11,11 +11,12 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.api.flags import print_flag_values
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.editing.completion import complete
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
@@ -45,7 +46,7 @@ jobs:
 
 
 def read_values(name):
-    return config.load_yaml(recipes.find_recipe(name))
+    return yaml_values.load_yaml(recipes.find_recipe(name))
 
 
 @functools.cache
@@ -259,7 +260,7 @@ def test_the_command_for_a_task_loads(task):
         recipes.find_recipe(task)
     recipe = load(caught.value.fix.removeprefix("tokenmill run "))
     if task == "filter":
-        assert '"only_html": true' in json.dumps([config.plain(job.config) for job in recipe.jobs])
+        assert '"only_html": true' in json.dumps([yaml_values.plain(job.config) for job in recipe.jobs])
 
 
 def test_no_name_has_two_meanings():
@@ -521,7 +522,7 @@ def test_a_value_that_nothing_reads_is_named(line, is_unused):
 @pytest.mark.not_quick
 def test_kto_leaves_the_pairs_that_a_reward_model_reads_too():
     [job] = [job for job in load("back-to-basics --job dpo --loss-type kto").jobs if job.name == "ranked"]
-    assert config.plain(job.config)["kind"] == "preferences"
+    assert yaml_values.plain(job.config)["kind"] == "preferences"
 
 
 @pytest.mark.usefixtures("project")
@@ -550,7 +551,7 @@ def test_help_and_completion_have_the_flags_of_a_users_recipe():
 )
 def test_a_wrong_declaration_is_refused(section, message):
     with pytest.raises(ConfigError, match=message):
-        read_options(config.parse_yaml(f"options: {section}", "mine.yaml"))
+        read_options(yaml_values.parse_yaml(f"options: {section}", "mine.yaml"))
 
 
 def test_reward_functions_get_their_weights():

@@ -14,8 +14,9 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.api.estimates import fit_recipe
 from tokenmill.backends.pool.preload import preload_inputs
-from tokenmill.checkpoint_index import FORMAT_VERSION, index_digest
+from tokenmill.checkpoint.index import FORMAT_VERSION, index_digest
 from tokenmill.cli import app
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.models.presets import preset
 from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER
@@ -24,7 +25,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.engine import FastEngine
 from tokenmill.tokens.shards import ShardWriter, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import plain
 
 FOLDER = Path(__file__).parents[2] / "configs/recipes"
 TRAINING = sorted(path.stem for path in FOLDER.glob("*.yaml") if TRAINER in path.read_text())

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.inputs.finder import HOME
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.run_folder.graph import lay_out
@@ -29,7 +30,7 @@ def portable(value):
 def identities(name, run_url, settings=(), edition=EDITION):
     has_budget = "\nbudget:" in Path(recipes.find_recipe(name)).read_text()
     overrides = ["budget.cpus=2"] if has_budget else []  # the default is this machine's number of cores
-    values = config.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
+    values = yaml_values.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
     if name != "web" and "language_model" in values.mapping.get("inputs", ()):
         # The released recipe required it, so its identities have a placeholder where a run has the path.
         overrides.append("inputs.language_model=null")

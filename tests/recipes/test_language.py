@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.data import pipeline
 from tokenmill.data.document import Document
 from tokenmill.data.filters.fineweb2_languages import language_codes
@@ -197,7 +198,7 @@ def test_in_a_list_english_keeps_its_filters_and_an_option_holds_for_all():
 def test_each_document_is_judged_by_the_rules_of_its_language():
     # Unicode's word boundaries need no spaCy.
     jobs = load("web", "language=[de,en,ru]", *(f"{kind}.language=und" for kind in FINEWEB2_ORDER))
-    settings = config.build(ByLanguageConfig, blocks_of(jobs["filter"])["by_language"], "test")
+    settings = yaml_values.build(ByLanguageConfig, blocks_of(jobs["filter"])["by_language"], "test")
     block = keeping_structure(ByLanguage(settings), settings, keep_prose=True)
 
     def judge(text, language):
@@ -222,7 +223,7 @@ def test_each_document_is_judged_by_the_rules_of_its_language():
 
 def test_the_cost_of_spacy_is_planned_for():
     def seconds(*overrides):
-        options = config.build(pipeline.PipelineConfig, load("web", *overrides)["filter"].config, "test")
+        options = yaml_values.build(pipeline.PipelineConfig, load("web", *overrides)["filter"].config, "test")
         return workload_of(pipeline.run, options).seconds_per_gb
 
     assert min(seconds("language=de"), seconds("language=[en,zh]")) > 5 * seconds()
@@ -287,7 +288,7 @@ def test_korean_is_kept_without_its_word_splitter(shared_data, caplog):
     with gzip.open(shared_data / "lid/lid_labelled.jsonl.gz", "rt", encoding="utf-8") as file:
         rows = [json.loads(line) for line in file if '"ko"' in line]
     text = "\n".join([row["text"] for row in rows if (row["lang"], row["kind"]) == ("ko", "sentences")][:12])
-    configs = config.build(pipeline.PipelineConfig, job.config, "test").blocks
+    configs = yaml_values.build(pipeline.PipelineConfig, job.config, "test").blocks
     document = Document(id="", text=text)
     assert [pipeline.BLOCKS[type(each)](each).judge(document) for each in configs] == [None] * 4
 

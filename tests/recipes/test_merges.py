@@ -8,10 +8,11 @@ import small_tokenizers
 import torch
 import transformers
 
-from tokenmill import checkpoint, recipes
+from tokenmill import recipes
 from tokenmill.api.estimates import build_request, fit_recipe
 from tokenmill.api.tuning.converted import has_converted_chat_model
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.origins import config_at
@@ -133,10 +134,10 @@ def test_kept_checkpoints_of_a_fine_tuning_merge_with_its_base():
     plan(recipe)
     run_recipe(recipe, str(Path("run").absolute()), LocalExecutor())
     first, last = (
-        checkpoint.open_folder(str(folder.absolute())).read("model.layers.0.mlp.down.weight")
+        tensor_files.open_folder(str(folder.absolute())).read("model.layers.0.mlp.down.weight")
         for folder in Path("run/latest/sft/checkpoints").iterdir()
     )
-    imported = checkpoint.open_folder(str(Path("run/latest/import-a/checkpoint").absolute()))
+    imported = tensor_files.open_folder(str(Path("run/latest/import-a/checkpoint").absolute()))
     assert "init_std" not in imported.state.model  # earlier releases refuse a key that they do not know
     name = "model.layers.0.mlp.down_proj.weight"
     merged = transformers.AutoModelForCausalLM.from_pretrained("run/latest/export/model").state_dict()

@@ -9,11 +9,11 @@ import pytest
 import yaml
 
 from tokenmill import recipes
+from tokenmill.config.values import load_entry
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports_of
-from tokenmill.values import load_entry
 
 ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src"

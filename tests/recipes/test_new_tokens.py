@@ -8,7 +8,7 @@ from tools.lib.alignment_jobs import ROWS, run_job, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import recipes
-from tokenmill.checkpoint import open_pieces
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.tokens.files import load_tokenizer

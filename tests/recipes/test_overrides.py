@@ -11,9 +11,9 @@ import pytest
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import config
 from tokenmill.cli import app
-from tokenmill.config import Override
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.overrides import find_job_overrides
@@ -28,8 +28,10 @@ def parsed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("007").write_text("a line\n")
     texts = []
-    parse = config.parse_value
-    monkeypatch.setattr(config, "parse_value", lambda text, where: texts.append(text) or parse(text, where))
+    parse = yaml_values.parse_value
+    monkeypatch.setattr(
+        yaml_values, "parse_value", lambda text, where: texts.append(text) or parse(text, where)
+    )
     return texts
 
 
@@ -61,7 +63,7 @@ def test_the_text_and_the_copies_of_an_override_have_its_fields(key, value):
 
 def test_a_later_override_does_not_change_the_value_of_an_earlier_one():
     first = Override.parse("a={b: {c: 1}}")
-    changed = config.override(config.parse_yaml("a: null", "example"), [first, "a.b.c=2"])
+    changed = yaml_values.override(yaml_values.parse_yaml("a: null", "example"), [first, "a.b.c=2"])
     assert changed.mapping == {"a": {"b": {"c": 2}}}
     assert first.value == {"b": {"c": 1}}
 
@@ -73,5 +75,5 @@ def test_an_override_that_has_no_text_is_refused(key, value):
 
 
 def test_a_draft_still_takes_text():
-    draft = RecipeDraft(jobs={}, inputs={}, place=config.Place(""), overrides=("jobs.a+={b: 1}",))
+    draft = RecipeDraft(jobs={}, inputs={}, place=yaml_values.Place(""), overrides=("jobs.a+={b: 1}",))
     assert list(find_job_overrides(draft, "a")) == [(("b",), "jobs.a+={b: 1}")]

@@ -11,11 +11,11 @@ import yaml
 
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.config.values import plain
 from tokenmill.data.heldout import is_heldout
 from tokenmill.data.selection.upsample import UpsampleConfig
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
-from tokenmill.values import plain
 
 
 @pytest.mark.not_quick

@@ -5,7 +5,8 @@ import shlex
 import pytest
 from tools.lib.flags_as_set import replace_flags
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 
 RATE = "jobs.train.config.schedule.peak_learning_rate"
@@ -81,4 +82,4 @@ def test_four_gpus_are_four_ranks():
 
 def test_no_recipe_demands_the_language_model():
     for file in recipes.list_recipes().values():
-        assert config.load_yaml(file).mapping.get("inputs", {}).get("language_model", []) == [], file
+        assert yaml_values.load_yaml(file).mapping.get("inputs", {}).get("language_model", []) == [], file

@@ -3,8 +3,9 @@
 import pytest
 from typer.testing import CliRunner
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.recipes.flags.resources import NodeFacts
@@ -18,7 +19,7 @@ LAPTOP = TypedFlag("laptop")
 
 
 def translate(*flags):
-    values = config.load_yaml(recipes.find_recipe(NAME))
+    values = yaml_values.load_yaml(recipes.find_recipe(NAME))
     return translate_flags(values, flags, NodeFacts(cores_per_node=2, gpus_per_node=0))
 
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.short import expand_overrides
 from tokenmill.run_folder.graph import lay_out
@@ -193,7 +194,7 @@ def test_an_unknown_key_of_the_section_is_reported_with_its_line(tmp_path):
 
 
 def test_a_swept_input_keeps_the_spelling_of_a_number():
-    values = config.parse_yaml("inputs: {documents: null}", "example")
+    values = yaml_values.parse_yaml("inputs: {documents: null}", "example")
     overrides = recipes.overrides_of_options(["documents=007,1.10,2024"])
     (swept,) = expand_overrides(values, copy.deepcopy(overrides))
     assert swept.value == ["007", "1.10", 2024]

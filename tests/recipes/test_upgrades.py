@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.compat.unrecorded import editions
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.inputs.finder import HOME, use_input_home
@@ -33,7 +34,7 @@ def identities(recipe):
 
 
 def begin(name, overrides, edition=1):
-    values = config.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
+    values = yaml_values.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
     recipe = recipes.recipe_of_values(values, overrides, edition=edition)
     run = str(Path("run").absolute())
     write_run(recipe, run, lay_out(recipe, run))
@@ -104,10 +105,10 @@ def test_the_installation_that_began_a_run_may_be_gone(command):
 
 def test_the_first_chat_model_reads_a_crawl_at_its_released_cost():
     """The budget chooses the share of a crawl by this cost, so another one would begin such runs anew."""
-    values = config.load_yaml(file_of_edition(recipes.find_recipe("chat-model"), 1))
+    values = yaml_values.load_yaml(file_of_edition(recipes.find_recipe("chat-model"), 1))
     job = values.mapping["jobs"]["clean"]
-    function, cls = config.load_entry(job["entry"])
-    assert workload_of(function, config.build(cls, job["config"], "clean")).seconds_per_gb == 172.803325
+    function, cls = yaml_values.load_entry(job["entry"])
+    assert workload_of(function, yaml_values.build(cls, job["config"], "clean")).seconds_per_gb == 172.803325
 
 
 @pytest.mark.parametrize("edition", [1, EDITION])

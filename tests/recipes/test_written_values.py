@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from training_programs import task_for
 
-from tokenmill import config, recipes, storage, values
-from tokenmill.checkpoint_index import index_digest, step_folder
+from tokenmill import recipes, storage
+from tokenmill.checkpoint.index import index_digest, step_folder
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
+from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import benchmark_names
 from tokenmill.recipes.upgrades import load_for_run
@@ -35,7 +36,7 @@ def load(name, *overrides):
 
 def load_text(text, *overrides, need_inputs=False):
     recipe = recipes.recipe_of_values(
-        config.parse_yaml(text, "mine.yaml"), overrides, need_inputs=need_inputs
+        yaml_values.parse_yaml(text, "mine.yaml"), overrides, need_inputs=need_inputs
     )
     return {job.name: job for job in recipe.jobs}
 
@@ -242,7 +243,7 @@ def test_a_begun_training_is_repeated_only_for_a_default_that_changes_it(
     override, is_kept, size_file, tmp_path
 ):
     (tmp_path / "size.json").write_text(json.dumps(size_file))
-    file = config.parse_yaml(SIZED.format(folder=tmp_path), "mine.yaml")
+    file = yaml_values.parse_yaml(SIZED.format(folder=tmp_path), "mine.yaml")
     run_url = str(tmp_path / "run")
     begun = recipes.recipe_of_values(file)
     written = recipes.recipe_of_values(file, [f"jobs.train.config.{override}"])

@@ -3,9 +3,9 @@
 import json
 from dataclasses import dataclass, field, replace
 
+from tokenmill.config.values import changed, plain
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.values import changed, plain
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill.object_store import names
+from tokenmill.storage import names
 
 NAMES = re.compile(
     "|".join(name.replace(".", r"\\?\.") for name in ("run.json", "job.yaml", "manifest.json"))

@@ -2,9 +2,9 @@
 
 import pytest
 
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.ports import ONLY, Ports, check_port, ports, ports_of
-from tokenmill.values import Place
 
 PLACE = Place("r.yaml", ("jobs", "dedup"), {("jobs", "dedup", "inputs", "documnets"): "line 7"})
 TWO = Ports(needs=("documents", "clusters"), takes=("index",))

@@ -10,10 +10,10 @@ import pytest
 import typer.testing
 from entries import make_recipe
 
-from tokenmill import config
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.cli.simulation import load_scenario
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.launch import Executor
@@ -300,7 +300,7 @@ def test_the_page_and_the_command(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
     value = json.loads(run(app, [*arguments, "--json", "--sim-set", "jobs.extract.num_shards=12"]).stdout)
     assert value["variants"][0]["outcome"]["num_done"] == 12
-    assert config.build(Scenario, value["scenario"], "json").jobs["extract"].num_shards == 12
+    assert yaml_values.build(Scenario, value["scenario"], "json").jobs["extract"].num_shards == 12
     wrong = run(app, [*arguments, "--sim-set", "jobs.extrct.num_shards=12"])
     assert wrong.exit_code == 1
     assert "did you mean 'extract'" in wrong.output

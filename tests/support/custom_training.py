@@ -9,6 +9,7 @@ from own_ideas.training import Lion
 from torch.nn import functional
 from training_programs import CONFIG, Outcome, train
 
+from tokenmill.config.values import Place, build, plain
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.parameter_shapes import is_hidden_matrix
 from tokenmill.models.parameters import initialise, set_dtype
@@ -19,7 +20,6 @@ from tokenmill.training.loader import Loader
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.streams import TokenStream
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import Place, build, plain
 
 
 def config_of(**values: Any) -> TrainerConfig:

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from trained import TEXTS, TrainedModel, pieces_of
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.evaluation.in_training import InTrainingConfig, run
 from tokenmill.run_folder.jobs.job import Piece, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
@@ -97,4 +97,4 @@ def learn_as_one_of_two(rank: int, *arguments: Any) -> Learned:
 
 def weights(folder: str, step: int) -> dict[str, torch.Tensor]:
     """Everything that a checkpoint of a training holds."""
-    return checkpoint.open_folder(checkpoint.step_folder(f"{folder}/progress", step)).tensors("")
+    return tensor_files.open_folder(tensor_files.step_folder(f"{folder}/progress", step)).tensors("")

@@ -12,8 +12,8 @@ from tools.lib import parity_runs
 from tools.lib.nccl_semantics import nccl_semantics
 from tools.lib.runs import wait_until
 
-from tokenmill import checkpoint
 from tokenmill.alignment import weights
+from tokenmill.checkpoint import tensor_files
 from tokenmill.parallel import collectives
 from tokenmill.training.checkpointing import checkpointer
 
@@ -51,8 +51,8 @@ def _unread_barrier(group):
 
 def finds_index(world, folder, writer, barrier):
     """Whether a checkpoint is complete after its save, if rank 0 lets rank 1 look first where it can."""
-    looked, write_index = Path(folder, "looked"), checkpoint.write_index
-    step_folder = checkpoint.step_folder(folder, 1)
+    looked, write_index = Path(folder, "looked"), tensor_files.write_index
+    step_folder = tensor_files.step_folder(folder, 1)
 
     def write_late(*arguments):
         wait_until(looked.exists, 0.1 if barrier == "sound" else 60, step=0.01)
@@ -63,11 +63,11 @@ def finds_index(world, folder, writer, barrier):
     ]
     with (
         nccl_semantics(),
-        mock.patch.object(checkpoint, "write_index", write_late),
+        mock.patch.object(tensor_files, "write_index", write_late),
         mock.patch.object(weights if writer == "weights" else checkpointer, "barrier", function),
     ):
         if writer == "weights":
-            state = checkpoint.State(step=1, consumed_tokens=1, model={}, extra={})
+            state = tensor_files.State(step=1, consumed_tokens=1, model={}, extra={})
             weights.write_weights([], step_folder, state, world.everyone)
         else:
             policy = checkpointer.SavePolicy(in_background=writer == "background")
@@ -75,7 +75,7 @@ def finds_index(world, folder, writer, barrier):
             saver.save([], step=1, consumed_tokens=1)
             if policy.in_background:
                 saver.finish()
-        is_there = Path(step_folder, checkpoint.INDEX_NAME).exists()
+        is_there = Path(step_folder, tensor_files.INDEX_NAME).exists()
         looked.touch()
     return is_there
 

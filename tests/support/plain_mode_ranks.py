@@ -10,7 +10,7 @@ from stage_programs import asked
 from tools.lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from tokenmill.checkpoint import open_pieces
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.inference.engine import Engine, EngineConfig
 from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 

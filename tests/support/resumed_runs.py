@@ -10,7 +10,8 @@ import numpy as np
 from tools.lib.alignment_jobs import ROWS, VOWELS, write_model, write_rows
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.run_folder import holds
 from tokenmill.run_folder.reading import folders_of
@@ -132,7 +133,7 @@ def watching_steps():
 def open_last_state(run):
     """Return the newest checkpoint in the present folder of a run's training."""
     root = folders_of(str(Path(run).absolute()))["train"].at("progress")
-    return checkpoint.open_folder(checkpoint.step_folder(root, checkpoint.list_steps(root)[-1]))
+    return tensor_files.open_folder(tensor_files.step_folder(root, tensor_files.list_steps(root)[-1]))
 
 
 def read_weights(run):

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.allowed_code import allow_imports
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.models.layers.protocol import FeedForward, Mixer, Norm
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

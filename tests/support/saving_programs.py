@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
@@ -108,8 +108,8 @@ class Small:
 
     def branch(self, url: str) -> None:
         """Begin where the newest checkpoint of another run ends."""
-        step = checkpoint.list_steps(url)[-1]
-        opened = checkpoint.open_folder(checkpoint.step_folder(url, step))
+        step = tensor_files.list_steps(url)[-1]
+        opened = tensor_files.open_folder(tensor_files.step_folder(url, step))
         state = self.progress.branch(opened, local_tensors([self.buckets], self.optimizer))
         self.done, self.optimizer.num_updates = state.step, state.extra["counters"]["num_updates"]
 
@@ -168,7 +168,7 @@ def dies_while_saving(url: str, where: str, reached: str) -> None:
         Path(reached).touch()
         time.sleep(120)
 
-    vars(checkpoint)[where] = hang
+    vars(tensor_files)[where] = hang
     subject.learn(1)
     subject.save()
     subject.progress.finish()

@@ -11,8 +11,8 @@ import pytest
 from tools.lib.command_cache import read_options_once
 
 from tokenmill.executors.frozen import archives
-from tokenmill.object_store import lookup
 from tokenmill.run_folder.files import versions
+from tokenmill.storage import lookup
 
 
 def pytest_configure(config):

@@ -9,7 +9,7 @@ from unittest import mock
 import torch
 from tools.lib.tasks import new_task
 
-from tokenmill.checkpoint import open_folder
+from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, Score

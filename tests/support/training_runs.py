@@ -7,7 +7,7 @@ from typing import Any
 from tools.lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
@@ -50,4 +50,4 @@ def plots(folder: Path) -> dict[str, dict[str, list[list[float]]]]:
 
 
 def steps(folder: Path) -> list[int]:
-    return checkpoint.list_steps(str(folder / "progress"))
+    return tensor_files.list_steps(str(folder / "progress"))

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.allowed_code import allow_imports
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import FeedForward, Mixer
 

@@ -13,7 +13,7 @@ from own_models.multi_token import MultiToken
 from torch import nn
 from torch.nn import functional
 
-from tokenmill.allowed_code import allow_imports
+from tokenmill.config.allowed_code import allow_imports
 
 ALLOWED = ["own_models", __name__]
 

@@ -10,7 +10,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
-from tokenmill.object_store.client import Client
+from tokenmill.storage.client import Client
 from tokenmill.tokens import ranges, shards
 from tokenmill.tokens.shards import ShardOutput, TokenShard, open_shards
 

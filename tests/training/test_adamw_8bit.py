@@ -7,7 +7,7 @@ import pytest
 import torch
 from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_model, write_rows
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.jobs.job import TaskStopped
@@ -29,10 +29,10 @@ def test_the_plan_counts_bytes_but_for_the_embedding():
 
 def test_a_checkpoint_holds_bytes(tmp_path):
     tensors = {"a": torch.tensor([0, 7, 255], dtype=torch.uint8), "b": torch.ones(2)}
-    boxes = {name: checkpoint.Box.whole(each) for name, each in tensors.items()}
-    state = checkpoint.State(step=0, consumed_tokens=0, model={}, extra={})
-    checkpoint.write_index(str(tmp_path), state, [checkpoint.write_shard(str(tmp_path), 0, boxes)])
-    torch.testing.assert_close(checkpoint.open_pieces(files(tmp_path)).tensors(""), tensors)
+    boxes = {name: tensor_files.Box.whole(each) for name, each in tensors.items()}
+    state = tensor_files.State(step=0, consumed_tokens=0, model={}, extra={})
+    tensor_files.write_index(str(tmp_path), state, [tensor_files.write_shard(str(tmp_path), 0, boxes)])
+    torch.testing.assert_close(tensor_files.open_pieces(files(tmp_path)).tensors(""), tensors)
 
 
 @pytest.mark.not_quick
@@ -47,4 +47,6 @@ def test_a_stopped_training_resumes_exactly(tmp_path):
         run_task("sft", config, task)
     assert "uint8" in next((tmp_path / "a").rglob("index.json")).read_text()
     results = [run_job("sft", config, tmp_path / name, **inputs)["checkpoint"] for name in "ab"]
-    torch.testing.assert_close(*(checkpoint.open_pieces(each).tensors() for each in results), rtol=0, atol=0)
+    torch.testing.assert_close(
+        *(tensor_files.open_pieces(each).tensors() for each in results), rtol=0, atol=0
+    )

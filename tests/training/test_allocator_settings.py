@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from tokenmill import system
-from tokenmill.environment import ALLOCATOR_VARIABLES
+from tokenmill.base import system
+from tokenmill.base.environment import ALLOCATOR_VARIABLES
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.training.compute_settings import allow_varying_sizes
 

@@ -11,7 +11,7 @@ from tools.lib.tasks import new_task
 from training_programs import MODEL, VOCAB_SIZE, changed
 from training_runs import files, metrics, one, plots, two
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.tokens.shards import ShardOutput, TokenShard
@@ -73,7 +73,7 @@ def test_a_training_begins_below_chance_in_any_layout(tmp_path, inputs):
 
 def compute_bigram_loss(folder, ids):
     """Return the loss of a checkpoint whose blocks add nothing, from its two tables alone."""
-    opened = checkpoint.open_folder(str(folder))
+    opened = tensor_files.open_folder(str(folder))
     embedding, head = (opened.read(f"model.{name}.weight") for name in ("embed", "head"))
     normed = torch.nn.functional.rms_norm(embedding[ids[:-1]], embedding.shape[1:], eps=ZERO.norm_eps)
     return torch.nn.functional.cross_entropy(normed @ head.T, ids[1:]).item()
@@ -95,7 +95,7 @@ def test_the_losses_before_the_first_step_are_those_of_the_last_sample_and_outla
         "bigram_init": pytest.approx(compute_bigram_loss(tmp_path / "progress/initial", ids), rel=1e-5),
     }
     assert plots(tmp_path)["Loss"]["held out"][0][0] == 0
-    assert f"initial/{checkpoint.INDEX_NAME}" in [output["name"] for output in outcome.outputs]
+    assert f"initial/{tensor_files.INDEX_NAME}" in [output["name"] for output in outcome.outputs]
 
 
 @pytest.mark.not_quick
@@ -107,9 +107,9 @@ def test_measuring_and_keeping_the_start_changes_no_weight(tmp_path, inputs, par
     two(tmp_path / "plain", {"tokens": inputs["tokens"]}, config)
     two(tmp_path / "measured", inputs, replace(config, keep_initial=True))
     plain, measured = (files(tmp_path / name, 2) for name in ("plain", "measured"))
-    assert plain.pop(checkpoint.INDEX_NAME) != measured.pop(checkpoint.INDEX_NAME)
+    assert plain.pop(tensor_files.INDEX_NAME) != measured.pop(tensor_files.INDEX_NAME)
     assert plain == measured
-    assert checkpoint.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
+    assert tensor_files.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
 
 
 @pytest.mark.slow_except("weights")
@@ -124,7 +124,7 @@ def test_the_initial_weights_of_a_training_from_a_checkpoint_are_that_checkpoint
     one(tmp_path / "kept", given, replace(config, keep_initial=True))
     assert files(tmp_path / "plain", 4) == files(tmp_path / "kept", 4)
     original, kept = (
-        checkpoint.open_folder(str(path)) for path in (first, tmp_path / "kept/progress/initial")
+        tensor_files.open_folder(str(path)) for path in (first, tmp_path / "kept/progress/initial")
     )
     assert set(kept.names) == {name for name in original.names if name.startswith("model.")}
     assert all(torch.equal(kept.read(name), original.read(name)) for name in kept.names)

@@ -13,11 +13,13 @@ from training_programs import CONFIG, MODEL, SHA256, changed, task_for, write_to
 from training_runs import one, plots
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint, recipes
-from tokenmill.checkpoint import Box, State
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill import recipes
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY
+from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.cli import app
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
+from tokenmill.config.values import build, plain
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
@@ -32,7 +34,6 @@ from tokenmill.training import continued
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 from tokenmill.training.optimization.optimizer_config import ParameterRule
-from tokenmill.values import build, plain
 
 QWEN = replace(MODEL, qkv_bias=True, tied_embeddings=False, rope_theta=1e6)
 SIZES = {key: value for key, value in asdict(MODEL).items() if key.endswith(("_size", "_heads", "head_dim"))}
@@ -47,7 +48,7 @@ def write_import(folder: Path, model=QWEN, *, has_new_tokens=False, **more) -> l
     extra = {"config": {"seq_len": 4096}, "tokenizer_sha256": SHA256}
     extra |= {NEW_TOKENS_KEY: []} if has_new_tokens else {}
     state = State(step=0, consumed_tokens=0, model=asdict(model), extra=extra)
-    checkpoint.write_index(str(folder), state, [checkpoint.write_shard(str(folder), 0, boxes)])
+    tensor_files.write_index(str(folder), state, [tensor_files.write_shard(str(folder), 0, boxes)])
     return [str(path) for path in folder.iterdir()]
 
 
@@ -57,7 +58,7 @@ def given(inputs, tmp_path):
 
 
 def saved(folder: Path, step: int = 2):
-    return checkpoint.open_folder(str(folder / f"progress/step-{step:06d}"))
+    return tensor_files.open_folder(str(folder / f"progress/step-{step:06d}"))
 
 
 def write_recipe(folder: Path, given, **options) -> str:
@@ -195,7 +196,7 @@ def trained_by_recipe(folder: Path, inputs, *settings: str):
     continued.run(
         build(continued.ContinuedConfig, recipe.jobs[1].config, "train"), task_for(str(folder), inputs)
     )
-    return saved(folder, checkpoint.list_steps(str(folder / "progress"))[-1]).state.extra["config"]
+    return saved(folder, tensor_files.list_steps(str(folder / "progress"))[-1]).state.extra["config"]
 
 
 def test_the_recipe_chooses_what_is_left_open(given, tmp_path):
@@ -324,7 +325,7 @@ def test_the_way_to_a_model_is_no_part_of_what_is_learned():
 def test_a_training_in_bfloat16_starts_from_unrounded_weights(given, tmp_path):
     optimizer = replace(CONFIG.optimizer, rules=(ParameterRule(names="embed", frozen=True), ParameterRule()))
     one(tmp_path / "job", given, changed(model=None, num_steps=2, dtype="bfloat16", optimizer=optimizer))
-    source = checkpoint.open_folder(str(tmp_path / "start")).read("model.embed.weight")
+    source = tensor_files.open_folder(str(tmp_path / "start")).read("model.embed.weight")
     assert torch.equal(saved(tmp_path / "job").read("optimizer.master.embed.weight"), source)
 
 
@@ -335,8 +336,8 @@ def write_begun(recipe, run_url, step, config):
     nodes["train"].folder.ensure_plan()
     folder = nodes["train"].folder.at("progress", f"step-{step:06d}")
     state = State(step=step, consumed_tokens=0, model=asdict(QWEN), extra={"config": config.learned()})
-    checkpoint.write_index(
-        folder, state, [checkpoint.write_shard(folder, 0, {"a": Box.whole(torch.ones(1))})]
+    tensor_files.write_index(
+        folder, state, [tensor_files.write_shard(folder, 0, {"a": Box.whole(torch.ones(1))})]
     )
 
 

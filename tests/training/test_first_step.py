@@ -148,7 +148,10 @@ def test_passes_of_other_shapes_are_not_checked():
 @pytest.mark.parametrize(("rooms", "outcome"), [([0, 10**9], "passed"), ([0] * 2, "unchecked")])
 def test_a_full_host_shortens_the_check_or_prevents_it(rooms, outcome, tmp_path, inputs, monkeypatch):
     monkeypatch.setattr(job, "_DIVISORS", (1, 2))
-    with forcing_checks(), mock.patch("tokenmill.system.read_available_bytes", side_effect=rooms) as read:
+    with (
+        forcing_checks(),
+        mock.patch("tokenmill.base.system.read_available_bytes", side_effect=rooms) as read,
+    ):
         one(tmp_path, inputs, CONFIG)
     assert (stored(tmp_path)["training"].outcome, read.call_count) == (outcome, 2)
 

@@ -11,7 +11,7 @@ import torch
 from training_programs import changed, task_for
 from training_runs import Inputs, files, metrics, one, steps
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, GangError
 from tokenmill.executors.stop import Stop
 from tokenmill.parallel.mesh import Mesh
@@ -72,7 +72,7 @@ MOMENTS: dict[str, tuple[Any, str, int]] = {
     "warm-up": (training_loop, "build_learner", 1),
     "a step": (ParallelModel, "backward", 3),
     "an evaluation": (Learner, "evaluate", 1),
-    "a save": (checkpoint, "write_shard", 1),
+    "a save": (tensor_files, "write_shard", 1),
 }
 """Moment of the signal: owner and name of a function, and the number of its call."""
 

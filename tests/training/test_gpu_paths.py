@@ -10,8 +10,8 @@ from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, gpu_paths, make
 from tools.lib.ranks import pool, succeeded
 from typer.testing import CliRunner
 
-from tokenmill import values
 from tokenmill.cli import app
+from tokenmill.config import values
 from tokenmill.errors import ConfigError
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import Group, World

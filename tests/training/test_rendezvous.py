@@ -11,7 +11,7 @@ import torch
 from tools.lib.listeners import list_listeners
 from training_programs import task_for
 
-from tokenmill.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE
+from tokenmill.base.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE
 from tokenmill.errors import GangError, NodeError
 from tokenmill.parallel.addresses import Address, Route
 from tokenmill.parallel.collectives import FileStore, PendingCollective
@@ -110,7 +110,7 @@ def test_collectives_listen_on_loopback_unless_the_gang_spans_nodes(monkeypatch)
         return [os.environ.get(name) for name in LOOPBACK_SOCKETS]
 
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr("tokenmill.environment._defaults", {})
+    monkeypatch.setattr("tokenmill.base.environment._defaults", {})
     loopback, external = node(eth0=10)
     assert bound(loopback) == ["lo", "=lo"]
     assert bound(external) == ["eth0", None]
@@ -197,7 +197,7 @@ def test_a_rank_on_a_gpu_reads_the_transport_of_its_first_collective(tmp_path, m
         Path(os.environ["NCCL_DEBUG_FILE"]).write_text("n1:7:9 [0] NCCL INFO Using network IB\n")
 
     monkeypatch.setattr(os, "environ", {})
-    monkeypatch.setattr("tokenmill.environment._defaults", {})
+    monkeypatch.setattr("tokenmill.base.environment._defaults", {})
     monkeypatch.setattr(gang, "_meet", lambda *_: (None, own))
     monkeypatch.setattr(gang, "World", lambda **_: None)
     monkeypatch.setattr(gang, "check_sum", all_reduce)

@@ -12,7 +12,7 @@ import torch
 from training_programs import CONFIG, MODEL, changed, task_for, write_tokens
 from training_runs import Inputs, files, metrics, one, plots, steps, two
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.gangs.ending import errors_recorded_by
 from tokenmill.tokens.shards import open_shards
@@ -33,7 +33,7 @@ def test_outputs_of_a_gang_of_two(tmp_path: Path, inputs: Inputs) -> None:
     assert names == {"checkpoint/index.json", "metrics/metrics.jsonl"} | shards
     assert all((tmp_path / item["path"]).stat().st_size == item["bytes"] for item in first.outputs)
     assert steps(tmp_path) == [4, 6]
-    opened = checkpoint.open_folder(str(tmp_path / "progress" / "step-000006"))
+    opened = tensor_files.open_folder(str(tmp_path / "progress" / "step-000006"))
     opened.verify()
     assert opened.state.step == 6
     assert opened.state.consumed_tokens == 6 * 8 * 16
@@ -55,7 +55,7 @@ def test_two_ranks_equal_one(tmp_path: Path, inputs: Inputs) -> None:
         for key in ("loss", "gradient_norm", "learning_rate", "num_valid", "heldout_loss"):
             assert got[key] == (want[key] if want[key] is None else pytest.approx(want[key], rel=1e-12)), key
     folders = [str(tmp_path / name / "progress" / "step-000006") for name in ("two", "one")]
-    opened, reference = (checkpoint.open_folder(folder) for folder in folders)
+    opened, reference = (tensor_files.open_folder(folder) for folder in folders)
     assert opened.names == reference.names
     for name in opened.names:
         want_tensor = reference.read(name)
@@ -90,7 +90,7 @@ def test_a_cool_down_from_a_checkpoint_of_the_stable_part(tmp_path: Path, inputs
     outcome = one(tmp_path / "branch", branched, wsd(8, 4, start="state"))
     assert [record["step"] for record in metrics(outcome, tmp_path / "branch")] == [5, 6, 7, 8]
     straight, branch = (
-        checkpoint.open_folder(str(tmp_path / name / "progress/step-000008")).tensors("")
+        tensor_files.open_folder(str(tmp_path / name / "progress/step-000008")).tensors("")
         for name in ("straight", "branch")
     )
     assert all(torch.equal(value, branch[name]) for name, value in straight.items())
@@ -137,7 +137,7 @@ def test_the_seed_decides(tmp_path: Path, inputs: Inputs) -> None:
 
 def test_a_preset_takes_its_vocabulary_from_the_shards(tmp_path: Path, inputs: Inputs) -> None:
     outcome = one(tmp_path, inputs, changed(model=None, preset="test", num_steps=2))
-    opened = checkpoint.open_folder(str(tmp_path / "progress" / "step-000002"))
+    opened = tensor_files.open_folder(str(tmp_path / "progress" / "step-000002"))
     assert opened.state.model["vocab_size"] == 61
     assert [record["heldout_loss"] is None for record in metrics(outcome, tmp_path)] == [True, False]
 

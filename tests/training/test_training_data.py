@@ -12,7 +12,7 @@ from training_programs import MODEL, changed, train_on_s3, write_tokens
 from training_runs import Inputs, metrics, one
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import index_digest
+from tokenmill.checkpoint.index import index_digest
 from tokenmill.errors import ConfigError
 from tokenmill.tokens import block_packing
 from tokenmill.tokens.shards import open_shards

@@ -20,11 +20,11 @@ from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.executors.nodes.exclusions import Exclusion, exclude_node
 from tokenmill.html import units
-from tokenmill.object_store.confinement import confined_to
 from tokenmill.operations.curves import curve_files
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.confinement import confined_to
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.ui.app import make_app
 from tokenmill.ui.catalog import RunCatalog

@@ -13,13 +13,13 @@ import pytest
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.loop import Offline
 from tokenmill.api.saved_command import SavedCommand, save_command
+from tokenmill.config.values import plain
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.query import Query
 from tokenmill.ui.score_labels import is_share
 from tokenmill.ui.views.frame import render_view
-from tokenmill.values import plain
 
 BETTER = "Better: the held-out loss went from 0.99 to 0.5 on 6 rows."
 OVERFITTING = "Overfitting: the held-out loss was best at step 3."

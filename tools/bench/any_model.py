@@ -22,13 +22,13 @@ from tools.lib import alignment_jobs as jobs
 from tools.lib.program import Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import print_versions
 
-from tokenmill import checkpoint
 from tokenmill.alignment import sft
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
@@ -61,7 +61,7 @@ def compare_tuning(folder: Path, ids: list[int], work: Path, num_steps: int) -> 
     trainings = {}
     for name in ("tokenmill", "transformers"):
         imported = jobs.run_job(IMPORT, {"implementation": name}, work / name, model=jobs.files(folder))
-        source = checkpoint.open_pieces(imported["checkpoint"])
+        source = tensor_files.open_pieces(imported["checkpoint"])
         model = ExampleModel(source, lone_world(ENGINE), config, Role(learns=True))
         trainings[name] = model, Updater(model, config, num_steps)
     gaps, ratios = [], []

@@ -18,7 +18,7 @@ import yaml
 from tools.lib.program import ROOT, Row, new_parser, new_row, report
 from tools.lib.reference.typos import SHIPPED, misspell
 
-from tokenmill.config import load_yaml
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.editing.schemas import with_schema_line
 
 SETTINGS = {"yaml": {"schemaStore": {"enable": False}, "validate": True, "hover": True, "completion": True}}

@@ -18,7 +18,7 @@ from tools.lib.chat_checkpoints import tokenmill, write_model
 from tools.lib.ollama_server import NUM_TOKENS, Ollama, require_programs, serve
 from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.loading import folder_of, tokenizer_of
 from tokenmill.tokens.prompts import prompt_ids
 
@@ -54,8 +54,8 @@ def compare(ollama: Ollama, model: str, target: Path, title: str) -> Iterator[Ro
     source = folder_of(model, "checkpoint")
     tokenizer = tokenizer_of(source, model, "")
     trained = ""
-    if Path(source, checkpoint.INDEX_NAME).exists():
-        trained = checkpoint.open_folder(source).state.extra.get("tuning", {}).get("system_prompt") or ""
+    if Path(source, tensor_files.INDEX_NAME).exists():
+        trained = tensor_files.open_folder(source).state.extra.get("tuning", {}).get("system_prompt") or ""
     tokenmill("export", model, target, "--format", "ollama")
     name = ollama.create(target)
     num_prompts = num_answers = 0

@@ -12,8 +12,9 @@ import torch
 from safetensors.torch import save_file
 from tools.lib.tasks import piece_of
 
-from tokenmill import checkpoint, values
-from tokenmill.checkpoint import Box, State
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, State
+from tokenmill.config import values
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
@@ -121,7 +122,7 @@ def write_model(folder: Path, sizes: TransformerConfig | None = None, *, call: s
         State(step=0, consumed_tokens=0, model=values.plain(sizes), extra=extra),
         str(folder / "model"),
     )
-    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     (folder / "tokenizer.json").write_bytes(tokenizer.data)
     return {"checkpoint": files(folder / "model"), "tokenizer": files(folder / "tokenizer.json")}
 

@@ -10,7 +10,7 @@ import tokenizers
 import torch
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
@@ -58,7 +58,7 @@ def write_model(folder: Path, template: str, system: str, variables: Mapping[str
         "config": {"seq_len": 512},
         "tuning": {"system_prompt": system, "chat_template_kwargs": variables},
     }
-    state = checkpoint.State(step=0, consumed_tokens=0, model=asdict(sizes), extra=extra)
+    state = tensor_files.State(step=0, consumed_tokens=0, model=asdict(sizes), extra=extra)
     write_checkpoint(
         str(folder / "checkpoint"),
         ((f"model.{name}", each) for name, each in weights.items()),

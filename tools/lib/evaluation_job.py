@@ -18,7 +18,7 @@ import torch
 from tools.lib.tasks import piece_of
 
 from tokenmill import storage
-from tokenmill.checkpoint import Box, State, write_index, write_shard
+from tokenmill.checkpoint.tensor_files import Box, State, write_index, write_shard
 from tokenmill.evaluation.tasks.items import Item, Problem, read_lines
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig

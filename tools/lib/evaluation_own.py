@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from tools.lib.program import peak_bytes
 
-from tokenmill.checkpoint import open_folder
+from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.evaluation import metrics
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import local_generator, score_problems

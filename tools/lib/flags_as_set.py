@@ -5,9 +5,10 @@ from typing import Any
 
 from typer.main import get_command
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.cli.recipe_flags import SplitLine
+from tokenmill.config import yaml_values
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 
@@ -29,6 +30,6 @@ def replace_flags(words: Sequence[str], recipe: str = "") -> list[str]:
     if name not in ("run", "plan", "resume"):
         return list(words)
     line = split_line(words)
-    values = config.load_yaml(recipes.find_recipe(recipe or line.arguments[0]))
+    values = yaml_values.load_yaml(recipes.find_recipe(recipe or line.arguments[0]))
     overrides = translate_flags(values, line.flags, NODES, line.own_options)
     return [name, *line.own_words, *(word for each in overrides for word in ("--set", str(each)))]

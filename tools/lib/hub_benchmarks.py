@@ -18,7 +18,7 @@ from tools.lib.web_mock import HubMock
 
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.questions import Publication
-from tokenmill.object_store.hub import HubPath
+from tokenmill.storage.hub import HubPath
 
 __all__ = ["fill", "publish", "publish_benchmark"]
 

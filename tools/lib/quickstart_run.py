@@ -12,7 +12,8 @@ from pathlib import Path
 from tools.lib import quickstart_child
 from tools.lib.quickstart_input import Prepared, prepare
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import TokenmillError
 from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.results import print_results
@@ -33,7 +34,7 @@ def main(options: argparse.Namespace, root: Path, started: float) -> int:
     """Run everything in the checkout ``root``; ``started`` is a Unix time. Returns the exit code."""
     try:
         if options.executor != "slurm":
-            jobs = config.load_yaml(str(root / RECIPE)).mapping["jobs"].values()
+            jobs = yaml_values.load_yaml(str(root / RECIPE)).mapping["jobs"].values()
             compile_ahead([(job["entry"], job.get("config", {})) for job in jobs])  # while pages download
         sources = load_sources(root / SOURCES)
         prepared = prepare(sources if options.full else small(sources), options.cache, options.input)

@@ -23,9 +23,9 @@ from tools.lib.program import Row, new_row
 from tools.null_cuda.device import counting
 
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.config.values import build
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.values import build
 
 __all__ = [
     "CASES",

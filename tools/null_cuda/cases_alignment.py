@@ -27,7 +27,7 @@ from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, planned_model
 from tools.null_cuda.device import counting
 from tools.null_cuda.replay import replay_rows
 
-from tokenmill import checkpoint, recipes, values
+from tokenmill import recipes
 from tokenmill.alignment import loop, model, session, sft
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
@@ -38,6 +38,8 @@ from tokenmill.alignment.saver import Saver
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.api.estimates import check_estimates, fit_recipe
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import values
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
@@ -127,7 +129,7 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
         return contextlib.nullcontext(one_rank.world_of(task.rank, mesh))
 
     with (
-        mock.patch.object(checkpoint, "open_pieces", opened),
+        mock.patch.object(tensor_files, "open_pieces", opened),
         mock.patch.object(loop, "_hand_over", hand_over),
         mock.patch.object(Saver, "save"),  # it would wait for the shards of the other ranks
         mock.patch.multiple(session, connect=connect, Session=keep),

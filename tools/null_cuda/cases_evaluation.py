@@ -15,8 +15,10 @@ from tools.null_cuda.device import counting
 from tools.null_cuda.one_rank import world_of
 from tools.null_cuda.replay import replay_rows
 
-from tokenmill import recipes, values
-from tokenmill.checkpoint import Box, State, write_index, write_shard
+from tokenmill import recipes
+from tokenmill.checkpoint.tensor_files import Box, State, write_index, write_shard
+from tokenmill.config import values
+from tokenmill.config.values import plain
 from tokenmill.evaluation import runner
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.inference import requests
@@ -35,7 +37,6 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import train
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -20,7 +20,8 @@ from tools.null_cuda import one_rank
 from tools.null_cuda.cases import Rows, case, command
 from tools.null_cuda.device import counting
 
-from tokenmill import recipes, values
+from tokenmill import recipes
+from tokenmill.config import values
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.telemetry import NoTracker

@@ -22,8 +22,9 @@ from tools.null_cuda.cases import Rows, case, command, same_as_cpu
 from tools.null_cuda.device import counting, triton_launches
 from tools.null_cuda.one_rank import source, world_of
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, State
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.inference.batch import job as batch
@@ -76,7 +77,7 @@ def _write_inputs() -> None:
     boxes = {f"model.{name}": Box.whole(value) for name, value in model.state_dict().items()}
     state = State(step=1, consumed_tokens=1, model=vars(model.config), extra={"config": {"seq_len": 48}})
     url = storage.absolute("checkpoint")
-    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     writer = ShardWriter(vocab_size=290, tokenizer_sha256=tokenizer.sha256, end_id=tokenizer.end_id)
     writer.add(np.random.default_rng(0).integers(256, size=2048).tolist())
     with Path("tokens/a.tokens").open("wb") as file:
@@ -128,7 +129,7 @@ def job_batch() -> Rows:
 def _saved(entry: Any, config: Any, port: str, device: str) -> torch.Tensor:
     """All values of the checkpoint that a job writes."""
     entry(replace(config, engine=_engine(device)), task := _task(f"{port}-{device}"))
-    saved = checkpoint.open_pieces(_outputs(task, port))
+    saved = tensor_files.open_pieces(_outputs(task, port))
     return torch.cat([saved.read(name).flatten() for name in sorted(saved.names)])
 
 

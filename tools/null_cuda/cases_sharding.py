@@ -15,8 +15,9 @@ from tools.null_cuda.cases import Rows, case, same_as_cpu, within_plan
 from tools.null_cuda.device import counting
 from tools.null_cuda.replay import replay_rows
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.config import values
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig

@@ -20,8 +20,9 @@ from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, same_as_cpu, 
 from tools.null_cuda.device import counting
 from tools.null_cuda.replay import replay_rows
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.config import values
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.layer_configs import ExpertsConfig

@@ -15,13 +15,13 @@ import torch
 from tools.null_cuda.device import STUB
 from torch import distributed
 
-from tokenmill.checkpoint import State
+from tokenmill.checkpoint.tensor_files import State
+from tokenmill.config.values import plain
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.loader import Batch
-from tokenmill.values import plain
 
 __all__ = ["load_experts_evenly", "loader", "source", "world_of"]
 

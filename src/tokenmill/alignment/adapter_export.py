@@ -2,15 +2,17 @@
 
 from dataclasses import replace
 
-from tokenmill import checkpoint, storage, values
+from tokenmill import storage
 from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.adapter_card import build_card, drop_local_base
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME, build_adapter
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.alignment.stages import add_history
-from tokenmill.checkpoint import Checkpoint
-from tokenmill.checkpoint_index import TUNING_KEY, has_index
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import TUNING_KEY, has_index
+from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.config import values
 from tokenmill.errors import InputError
 from tokenmill.inference.merged_checkpoints import has_adapter, open_base
 from tokenmill.inputs.adapter_names import TUNING_NAME
@@ -36,7 +38,7 @@ def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
     writer = find_writer(url)
     job = JobFolder(writer.job_url) if writer else None
     if job and has_index(url) and has_adapter(url):
-        return _convert_checkpoint(checkpoint.open_folder(url), open_base(job))
+        return _convert_checkpoint(tensor_files.open_folder(url), open_base(job))
     names = storage.list_names(url)
     if not {WEIGHTS_NAME, CONFIG_NAME} <= set(names):
         raise InputError(
@@ -51,7 +53,7 @@ def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
     tuning = Tuning.from_record(parse_companion(TUNING_NAME, files.pop(TUNING_NAME, b"{}"), where), where)
     # Earlier releases kept the verdict only in the merged checkpoint.
     if job and tuning.trained_on is None and has_index(merged := job.at("progress", "result")):
-        tuning = Tuning.from_extra(checkpoint.open_folder(merged).state.extra)
+        tuning = Tuning.from_extra(tensor_files.open_folder(merged).state.extra)
     return files, tuning
 
 

@@ -9,9 +9,10 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment.adapters import AdapterMergeConfig, MergedModel, find_files, merge_adapter
 from tokenmill.alignment.prepare import write_tokenizer
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import IdentityError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import LoadedModel, load_tensors
@@ -20,10 +21,10 @@ from tokenmill.inputs.adapter_names import ADAPTER_CONFIG, find_base
 from tokenmill.inputs.other_runs import merge_command
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.stored import find_model
-from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.storage.temporary import temporary_folder
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
@@ -45,7 +46,7 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
     write_tokenizer(task, merged.tokenizer)
     if merged.warnings:
         task.report.note(f"Warnings of {task.job.name}", *merged.warnings, kind="warning")
-    checkpoint.remove(folder)
+    tensor_files.remove(folder)
 
 
 def load_adapter(adapter: ResolvedModel, config: EngineConfig, world: World | None) -> LoadedModel:
@@ -96,7 +97,7 @@ def _merge(
     stored = find_model({piece.name: piece.url for piece in base})
     tokenizer = None
     if stored is not None and stored.kind == "checkpoint":
-        source = checkpoint.open_pieces(base)
+        source = tensor_files.open_pieces(base)
     else:
         source, tokenizer = import_model(base, folder, None, implementation, is_temporary=True)
     with contextlib.closing(source):  # NFS cannot remove a file that is still mapped

@@ -21,7 +21,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment.adapter_base import check_base
 from tokenmill.alignment.adapter_embeddings import EMBED, HEAD, EmbeddingChanges, resize_table
 from tokenmill.alignment.configs import LoraConfig
@@ -34,8 +34,10 @@ from tokenmill.alignment.new_tokens import (
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.stages import UNRECORDED, describe_merge
 from tokenmill.alignment.weights import write_weights
-from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
+from tokenmill.config.values import added, unknown
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.inputs.adapter_names import TUNING_NAME
 from tokenmill.kernels.packed_products import pack, unpacked
@@ -65,7 +67,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.masters import exact_name
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint
-from tokenmill.values import added, unknown
 
 __all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
 
@@ -481,7 +482,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
 
     It raises what ``read_adapter`` and ``check_base`` raise.
     """
-    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    source = tensor_files.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
     merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
@@ -495,7 +496,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     write_weights(boxes, folder, state, alone(torch.device("cpu")))
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, merged.tokenizer)
-    checkpoint.remove(grown_folder)
+    tensor_files.remove(grown_folder)
     task.counters.add("merged_matrices", merged.num_matrices)
 
 

@@ -33,13 +33,13 @@ from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample, wi
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.verdict.scores import identify_task
 from tokenmill.alignment.weights import Role
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.training.parallel_model import evaluation_mode
-from tokenmill.values import added, check_range
 
 __all__ = ["ComparisonConfig", "run"]
 

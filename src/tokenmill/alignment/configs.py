@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
-from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
+from tokenmill.checkpoint.index import NUM_KEPT_CHECKPOINTS
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.training.option_effects import execution, fixed, learning, measurement
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
 from tokenmill.training.shared_options import ComputeOptions, LoopOptions
-from tokenmill.values import added, changed, check_range
 
 __all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
 

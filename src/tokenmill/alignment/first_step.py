@@ -3,11 +3,11 @@
 import functools
 from dataclasses import replace
 
-from tokenmill import values
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.planning.fit import Fit
 from tokenmill.alignment.planning.memory import peaks_of
+from tokenmill.config import values
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Task

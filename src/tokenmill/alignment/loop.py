@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment import adapters
 from tokenmill.alignment.adapter_base import take_fingerprint
 from tokenmill.alignment.configs import MIN_STEPS, TuningConfig
@@ -33,7 +33,8 @@ from tokenmill.alignment.verdict.summary import (
     report_verdict,
 )
 from tokenmill.alignment.weights import merged_weights, owned, write_weights
-from tokenmill.checkpoint_index import TUNING_KEY
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import TUNING_KEY
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_other_prompt
@@ -86,7 +87,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
                 _hand_over(session, method, step, tuning)
         if task.rank == 0:
             root = storage.join(task.progress_url, KEPT_FOLDER)
-            saved_steps = checkpoint.list_steps(root)  # a branch has only its own
+            saved_steps = tensor_files.list_steps(root)  # a branch has only its own
             adopt_kept(
                 task, root, [step for step in config.list_kept_steps(last_step) if step in saved_steps]
             )
@@ -155,7 +156,7 @@ def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> No
     """Write a model for the output ``checkpoints``; a checkpoint for resuming has only what learns."""
     task = session.task
     updater = method.updaters[0]
-    folder = checkpoint.step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
+    folder = tensor_files.step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
     with (
         task.doing("keeping", f"the model of step {step}"),
         saver.watch.status.timing("checkpoints"),
@@ -312,11 +313,11 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
         folder = storage.join(task.progress_url, "factors")
         write_weights(tuned.learned.items(), folder, model.state, model.layout.everyone)
         if task.rank == 0:
-            factors = checkpoint.open_folder(folder).tensors()
+            factors = tensor_files.open_folder(folder).tensors()
             is_multimodal = model.state.extra.get(MULTIMODAL_KEY, False)
             adapters.write_adapter(
                 task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
             )
             if record := _describe_adapter(session, method, tuning):
                 adapters.write_tuning(task, record)
-            checkpoint.remove(folder)
+            tensor_files.remove(folder)

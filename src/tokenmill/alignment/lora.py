@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked

@@ -35,7 +35,8 @@ from tokenmill.alignment.microbatches import (
 )
 from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBATCH_TOKENS
 from tokenmill.alignment.weights import Role, load_chunk
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.attention import Spans
@@ -58,7 +59,6 @@ from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.first_step.sketches import Sketches
 from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
-from tokenmill.values import plain
 
 __all__ = ["ExampleModel", "Loss", "MeanLikelihood", "Terms"]
 

@@ -8,6 +8,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.session import Session
+from tokenmill.config.values import plain
 from tokenmill.errors import FormatError
 from tokenmill.html.units import counted
 from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
@@ -15,7 +16,6 @@ from tokenmill.operations.curves.labels import METHOD_LABELS, TERM_PREFIX
 from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.tracking.tracked_job import track_job
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -24,12 +24,12 @@ from tokenmill.alignment.verdict.scores import (
     number_questions,
 )
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint_index import SCHEDULE_COUNTER, State
+from tokenmill.checkpoint.index import SCHEDULE_COUNTER, State
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
 from tokenmill.training.parallel_model import evaluation_mode
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

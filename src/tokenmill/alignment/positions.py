@@ -15,8 +15,8 @@ from typing import Any
 
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import cut_batches
-from tokenmill.checkpoint_index import State
-from tokenmill.values import plain
+from tokenmill.checkpoint.index import State
+from tokenmill.config.values import plain
 
 __all__: list[str] = []
 

@@ -19,7 +19,7 @@ from torch import Tensor
 from tokenmill.alignment.lora import FrozenLinear
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import owned
-from tokenmill.checkpoint import Box
+from tokenmill.checkpoint.tensor_files import Box
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import all_reduce

@@ -10,8 +10,8 @@ from tokenmill.alignment.method import Method
 from tokenmill.alignment.positions import BatchOrigin
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor
-from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.checkpoint.index import SCHEDULE_COUNTER
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.models.tuning import Fingerprint
 from tokenmill.run_folder.starts import TrainingStart, record_start

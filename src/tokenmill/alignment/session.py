@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, check_cut_prompts
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of, read_origin
 from tokenmill.alignment.first_step import open_checks
@@ -18,7 +18,8 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.weights import SCORE, Role
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY, State
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY, State
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.kernels.checking.fast_paths import job_scope
@@ -109,7 +110,7 @@ class Session:
             IdentityError: it has another tokenizer.
             InputError: a language model was given for a reward model, or the other way round.
         """
-        source = checkpoint.open_pieces(pieces or self.task.inputs(name))
+        source = tensor_files.open_pieces(pieces or self.task.inputs(name))
         sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)
         vocab_size = source.state.model["vocab_size"]
         is_same = sha256 == self.tokenizer.sha256
@@ -146,7 +147,7 @@ class Session:
         model.checks = self.checks
         return model
 
-    def _with_layers(self, role: Role, source: checkpoint.Checkpoint) -> Role:
+    def _with_layers(self, role: Role, source: tensor_files.Checkpoint) -> Role:
         """Return the role with the model's default layers, unless the job has begun with adapters on all."""
         if role.lora is None:
             return role
@@ -158,10 +159,10 @@ class Session:
     def _has_saved_mamba_output(self) -> bool:
         """Return whether the job has saved adapters on Mamba-2's output, as earlier releases did."""
         urls = [each.url for each in storage.list_files(self.task.progress_url)]
-        if not any(url.endswith(f"/{checkpoint.INDEX_NAME}") for url in urls):
+        if not any(url.endswith(f"/{tensor_files.INDEX_NAME}") for url in urls):
             resumed = open_resumed(self.task)
             urls = [resumed.url] if resumed else []
-        indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{checkpoint.INDEX_NAME}"))
+        indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{tensor_files.INDEX_NAME}"))
         # The text is searched and not parsed, since the restore deals with a damaged index.
         return any(b".mamba.output.lora_" in index for index in indices)
 
@@ -248,7 +249,7 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tu
     """Return the choice for the smallest GPU of the gang; raises ConfigError if the job does not fit it."""
     given = [name for name, pieces in task.shard.inputs.items() if pieces]
     sizes = {
-        held.input: TransformerConfig(**checkpoint.open_pieces(task.inputs(held.input)).state.model)
+        held.input: TransformerConfig(**tensor_files.open_pieces(task.inputs(held.input)).state.model)
         for held in options.work(given).models
     }
     # the ranks share the files, of which there may be thousands

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.alignment.adapter_base import Likeness
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.models.tuning import Tuning, TuningStage
 from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY
 from tokenmill.errors import TrainingError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.masters import load_masters

@@ -8,10 +8,11 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
 from tokenmill.alignment.lora import FrozenLinear, adaptable_layers
-from tokenmill.checkpoint import Box, Checkpoint, State
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
@@ -183,16 +184,16 @@ def write_weights(
 ) -> None:
     """Write a checkpoint without an optimizer's state; it is there when all ranks have returned."""
     if everyone.rank == 0:
-        storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
+        storage.remove(storage.join(folder, tensor_files.INDEX_NAME))
     barrier(everyone)
     mine = [
-        checkpoint.write_shard(folder, number * everyone.size + everyone.rank, part)
+        tensor_files.write_shard(folder, number * everyone.size + everyone.rank, part)
         for number, part in enumerate(_files(boxes))
     ]
     shards = [shard for found in gather_objects(mine, everyone) for shard in found]
     if everyone.rank == 0:
         shards += write_tokenizer_files(folder, tokenizer_files or {})
-        checkpoint.write_index(folder, state, shards)
+        tensor_files.write_index(folder, state, shards)
     barrier(everyone)
 
 

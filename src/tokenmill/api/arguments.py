@@ -8,14 +8,14 @@ import typing
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict, TypeVar
 
-from tokenmill import config
+from tokenmill.config import yaml_values
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.listing.cache import cached_listings
 from tokenmill.run_folder.secrets.streams import filtered_streams
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 
@@ -40,7 +40,7 @@ def path_text(path: object, where: str) -> str:
     return expand_local_path(text, where)
 
 
-def build_overrides(overrides: Overrides | None) -> list[config.Override]:
+def build_overrides(overrides: Overrides | None) -> list[yaml_values.Override]:
     """Return the overrides of a mapping of values, or of a list of texts.
 
     >>> build_overrides({"inputs.documents": "1e3", "jobs.train.config+": {"seed": 1, "betas": (0.9, 0.95)}})
@@ -57,15 +57,17 @@ def build_overrides(overrides: Overrides | None) -> list[config.Override]:
         expected = '{"jobs.train.config.seed": 1} or ["jobs.train.config.seed=1"]'
         raise ConfigError("not overrides", where="overrides", expected=expected, got=f"{overrides!r:.100}")
     if not isinstance(overrides, Mapping):
-        return config.parse_overrides(overrides)
-    return [config.Override.from_value(key, value, f"overrides: {key}") for key, value in overrides.items()]
+        return yaml_values.parse_overrides(overrides)
+    return [
+        yaml_values.Override.from_value(key, value, f"overrides: {key}") for key, value in overrides.items()
+    ]
 
 
 def check_keywords(given: Collection[str], keywords: type[Any], where: str) -> None:
     """Raise ConfigError for a keyword that is no key of the ``TypedDict`` class ``keywords``."""
     for name in given:
         if name not in keywords.__annotations__:
-            raise config.unknown("option", name, keywords.__annotations__, where)
+            raise yaml_values.unknown("option", name, keywords.__annotations__, where)
 
 
 def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
@@ -88,7 +90,7 @@ def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
         values[item.name] = [value] if is_list and isinstance(value, str) else value
         if isinstance(value, int | float):
             check_range({item.name: value}, at_least=flag.min, at_most=flag.max)
-    return config.build(cls, values, where)
+    return yaml_values.build(cls, values, where)
 
 
 def _plain(value: Any) -> Any:

@@ -6,8 +6,9 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill import config, storage
-from tokenmill.differences import find_differences
+from tokenmill import storage
+from tokenmill.config import yaml_values
+from tokenmill.config.differences import find_differences
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.run_folder.files.paths import is_job, is_run
@@ -127,6 +128,6 @@ def predict_continued_step(node: Node) -> int:
 def find_continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> int:
     """Return the step of the checkpoint that a job would find by itself in its other folders; 0: none."""
     with contextlib.suppress(ConfigError, FormatError):  # the job reports what it cannot read
-        find = continuation_of(config.load_entry(job.entry)[0])
+        find = continuation_of(yaml_values.load_entry(job.entry)[0])
         return find(job, url, sources) if find else 0
     return 0

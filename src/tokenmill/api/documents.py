@@ -5,8 +5,8 @@ import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from tokenmill import config
 from tokenmill.api.arguments import PathLike, path_text
+from tokenmill.config import yaml_values
 from tokenmill.data import readers
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WholeInput
@@ -39,9 +39,9 @@ def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Itera
         InputError: nothing is there; during the iteration, a file has no known format or lacks the text.
         FormatError: during the iteration, more is broken than the options allow, or an encoding is unknown.
     """
-    options = config.build(readers.ReaderConfig, reader, _WHERE)
+    options = yaml_values.build(readers.ReaderConfig, reader, _WHERE)
     texts = [path_text(path, _WHERE) for path in (paths if isinstance(paths, list | tuple) else [paths])]
-    finder = InputFinder(is_needed=True, place=config.Place(_WHERE))
+    finder = InputFinder(is_needed=True, place=yaml_values.Place(_WHERE))
     urls = finder.urls(_INPUT, [resolve_run_folder(text, _WHERE) for text in texts])
     source = source_of(Recipe(name="read", inputs={_INPUT: urls}, jobs=(), results=finder.results), _INPUT)
     assert source is not None, "the finder refuses an empty list"

@@ -8,10 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import config, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.api.options import print_warning
 from tokenmill.backends.controllers import nodes_can_submit
-from tokenmill.checkpoint_index import list_steps
+from tokenmill.checkpoint.index import list_steps
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, FixScope, InputError, SubmissionError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -100,11 +101,11 @@ def estimate_jobs(
     origins = _origins(recipe, _written(nodes, _complete(nodes)))
     by_job = {}
     for job in recipe.jobs:
-        function, cls = config.load_entry(job.entry)
+        function, cls = yaml_values.load_entry(job.entry)
         if job.name in skipped or not is_planned(function):
             continue
         request = functools.partial(_request, recipe, job, hardware, origins)
-        if estimate := estimate_job(function, config.build(cls, job.config, job.name), request):
+        if estimate := estimate_job(function, yaml_values.build(cls, job.config, job.name), request):
             by_job[job.name] = estimate
     return by_job
 
@@ -268,13 +269,13 @@ def fit_recipe(
     wanted = {
         job.name
         for job in recipe.jobs
-        if job.resources.mean_gpus and is_before_queue(config.load_entry(job.entry)[0])
+        if job.resources.mean_gpus and is_before_queue(yaml_values.load_entry(job.entry)[0])
     }
     if not wanted:
         return recipe, refused
     found = estimate_jobs(begun, hardware, skipped=complete | (nodes.keys() - wanted), run_dir=run_dir)
     written = _read_written_memory(name)
-    parsed = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_overrides(overrides)
     needs = {
         key: size for each in found.values() for key, size in each.host_bytes.items() if key not in complete
     }
@@ -315,10 +316,10 @@ def _check_jobs(
                 warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
-        function, cls = config.load_entry(job.entry)
+        function, cls = yaml_values.load_entry(job.entry)
         if job.name in complete:
             continue
-        built = config.build(cls, job.config, job.name)
+        built = yaml_values.build(cls, job.config, job.name)
         for warning in check_sandboxes(built, f"jobs.{job.name}.config"):
             warn(f"{job.name}: {warning}")
         if not is_planned(function):
@@ -365,7 +366,7 @@ def _read_written_memory(name: str) -> dict[str, int | None]:
     """
     with contextlib.suppress(ConfigError):  # a recipe may have no file, or be incomplete without overrides
         url = recipes.find_recipe(name)
-        draft = read_draft(config.load_yaml(url), (), need_inputs=False)
+        draft = read_draft(yaml_values.load_yaml(url), (), need_inputs=False)
         written = {key: job.get("resources") or {} for key, job in draft.jobs.items()}
         return {
             key: resources["memory_bytes"] if is_shipped(url) and not resources.get("gpus") else None
@@ -376,7 +377,7 @@ def _read_written_memory(name: str) -> dict[str, int | None]:
 
 
 def _is_memory_open(
-    job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[config.Override]
+    job: Job, recipe: Recipe, written: Mapping[str, int | None], overrides: Sequence[yaml_values.Override]
 ) -> bool:
     if job.resources.parts or is_overridden(recipe, job.name, ("resources", "memory_bytes"), overrides):
         return False

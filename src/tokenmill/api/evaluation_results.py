@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import scorecard
@@ -23,7 +24,6 @@ from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

@@ -22,7 +22,7 @@ from tokenmill.api.options import (
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import print_origin
-from tokenmill.config import Override, Place, Values, parse_overrides, parse_yaml, unknown
+from tokenmill.config.yaml_values import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE

@@ -5,10 +5,11 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill import config, system
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
-from tokenmill.differences import flatten
+from tokenmill.base import system
+from tokenmill.config import yaml_values
+from tokenmill.config.differences import flatten
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.sites.conflicts import find_overruling_flag
 from tokenmill.executors.sites.site import Site
@@ -25,7 +26,7 @@ __all__: list[str] = []
 
 
 def resolve_flags(
-    values: config.Values,
+    values: yaml_values.Values,
     flags: Sequence[TypedFlag],
     placement: PlacementOptions,
     *,
@@ -33,7 +34,7 @@ def resolve_flags(
     is_plan: bool,
     later: Sequence[str],
     command: Sequence[str] = (),
-) -> list[config.Override]:
+) -> list[yaml_values.Override]:
     """Return the overrides that flags stand for; ``own`` has the options of the command itself.
 
     ``later`` is as in ``translate_flags``. A plan may be for several nodes though it names no cluster.
@@ -68,12 +69,15 @@ def resolve_flags(
         and placement.hardware_name
         and not read_mapping(values.mapping, "budget").get("hardware")
     ):
-        overrides.insert(0, config.Override.from_value("budget.hardware", placement.hardware_name))
+        overrides.insert(0, yaml_values.Override.from_value("budget.hardware", placement.hardware_name))
     return overrides
 
 
 def _warn_of_overruled(
-    flags: Sequence[TypedFlag], values: config.Values, overrides: Sequence[config.Override], site: Site
+    flags: Sequence[TypedFlag],
+    values: yaml_values.Values,
+    overrides: Sequence[yaml_values.Override],
+    site: Site,
 ) -> None:
     jobs = read_mapping(preview_overrides(values, overrides).mapping, "jobs")
     changed = {each.path[1] for each in overrides if each.path[2:3] == ("resources",)}
@@ -92,12 +96,14 @@ def print_note(text: str) -> None:
     print(f"note: {text}", file=sys.stderr)
 
 
-def print_flag_values(overrides: Sequence[config.Override], output: Output, full: Sequence[str] = ()) -> None:
+def print_flag_values(
+    overrides: Sequence[yaml_values.Override], output: Output, full: Sequence[str] = ()
+) -> None:
     """Print what flags have set, by job. Call it after loading the recipe, which hides its secrets.
 
     ``full`` has these and the later overrides, all with full keys. Replaced values are left out.
     """
-    replaced = [_list_replaced(each) for each in config.parse_overrides(full or overrides)]
+    replaced = [_list_replaced(each) for each in yaml_values.parse_overrides(full or overrides)]
     jobs: dict[str, list[str]] = {}
     for index, override in enumerate(overrides):
         later = [path for paths in replaced[index + 1 :] for path in paths]
@@ -106,7 +112,7 @@ def print_flag_values(overrides: Sequence[config.Override], output: Output, full
             if is_input or any(keys[: len(path)] == path for path in later):
                 continue
             job, path = (keys[1], keys[3:] or keys[2:]) if keys[0] == "jobs" else ("recipe", keys)
-            text = "on" if value == {} else config.format_value(value, override.key)
+            text = "on" if value == {} else yaml_values.format_value(value, override.key)
             if keys[2:3] == ("resources",) and keys[-1] in ("gpus", "cpus", "memory_bytes"):
                 text += " per task"  # the flags count per node, or in all
             jobs.setdefault(str(job), []).append(f"{'.'.join(map(str, path))}={text}")
@@ -118,7 +124,7 @@ def print_flag_values(overrides: Sequence[config.Override], output: Output, full
         print(f"flags set: {'; '.join(parts)}", file=sys.stderr)
 
 
-def _list_replaced(override: config.Override) -> list[config.Path]:
+def _list_replaced(override: yaml_values.Override) -> list[yaml_values.Path]:
     """Return the keys whose earlier values an override replaces."""
     if override.is_merge:
         return [keys for keys, _ in flatten(override.value, override.path)]
@@ -137,5 +143,5 @@ def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:
         if all(isinstance(item, str | os.PathLike) for item in items):
             flags.append(TypedFlag(name, tuple(map(os.fspath, items)), repr(value)))
         elif value is not None:
-            flags.append(TypedFlag(name, (config.format_value(value, name),), repr(value)))
+            flags.append(TypedFlag(name, (yaml_values.format_value(value, name),), repr(value)))
     return flags

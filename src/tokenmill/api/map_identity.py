@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill import config, storage
-from tokenmill.code_digests import MAIN
+from tokenmill import storage
+from tokenmill.base.code_digests import MAIN
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.pickles import Digester, UsedCode, hash_bytes
 from tokenmill.mapping.batches import MapConfig
@@ -30,7 +31,7 @@ def find_last_map(run_dir: str) -> MapConfig | None:
         return None
     record = read_run(run_dir)
     try:
-        return config.build(MapConfig, record["recipe"]["jobs"][-1]["config"], run_dir)
+        return yaml_values.build(MapConfig, record["recipe"]["jobs"][-1]["config"], run_dir)
     except ConfigError:
         got = f"the recipe {record['name']}"
         fix = "give the map a run folder of its own"

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.map_identity import (
@@ -32,7 +32,9 @@ from tokenmill.api.placement import (
     site_of,
 )
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.environment import variable, variables
+from tokenmill.base.environment import variable, variables
+from tokenmill.config import yaml_values
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver_lock import OutdatedPlanError, find_idle_epoch
 from tokenmill.executors.control.polling import DriverScope
@@ -48,7 +50,6 @@ from tokenmill.mapping.records import Codec, RecordKind, failure_record
 from tokenmill.mapping.reuse import UNWANTED, MapJob, list_jobs, read_records
 from tokenmill.mapping.surroundings import compare_surroundings, find_variable_names
 from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
-from tokenmill.object_store.names import PICKLES
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
@@ -57,7 +58,7 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.reading import MAP
 from tokenmill.run_folder.secrets import secret_values
-from tokenmill.values import plain
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
@@ -91,7 +92,7 @@ class MapRun:
 
     run_dir: str
     options: MapOptions
-    overrides: tuple[config.Override, ...]
+    overrides: tuple[yaml_values.Override, ...]
     num_tasks: int
     config: MapConfig
     """Of a job with all items."""
@@ -184,14 +185,14 @@ def _write_recipe(values: MapConfig) -> str:
     return yaml.safe_dump({"name": JOB, "jobs": {JOB: entry}}, default_style='"')
 
 
-def _parse(values: MapConfig) -> config.Values:
-    return config.parse_yaml(_write_recipe(values), JOB)
+def _parse(values: MapConfig) -> yaml_values.Values:
+    return yaml_values.parse_yaml(_write_recipe(values), JOB)
 
 
 def _resolve_overrides(
     values: MapConfig, placement: PlacementOptions, options: MapOptions
-) -> list[config.Override]:
-    later = config.parse_overrides(options.overrides)
+) -> list[yaml_values.Override]:
+    later = yaml_values.parse_overrides(options.overrides)
     if not options.flags:
         return later
     flags = [*options.flags, TypedFlag("job", (JOB,))]  # only a named job gets GPUs without having a model

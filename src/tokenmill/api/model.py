@@ -13,6 +13,7 @@ import torch
 from tokenmill.api.arguments import PathLike, build_options, check_keywords, path_text
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.api.options import output_of_function
+from tokenmill.base.system import is_main_thread
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.api.scores import check_scores, score_between_steps
@@ -22,7 +23,6 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.inference.trained_prompt import PromptChoice
-from tokenmill.system import is_main_thread
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import Conversation

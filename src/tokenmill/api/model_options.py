@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tokenmill import system
-from tokenmill.allowed_code import allow_imports
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
+from tokenmill.base import system
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 
 import typer
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placed_site, read_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.launch import Executor
@@ -81,7 +82,7 @@ def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
     """Saved options, overridden by the given ones."""
     if not storage.exists(_url(run_dir)):
         return telling
-    old = config.build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
+    old = yaml_values.build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
     return NotifyOptions(prometheus=telling.prometheus or old.prometheus, notify=telling.notify or old.notify)
 
 

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill.base.system import is_main_thread
 from tokenmill.html.units import escape_controls
 from tokenmill.run_folder.secrets.streams import data_stream, filtered_streams, unfiltered
-from tokenmill.system import is_main_thread
 
 __all__: list[str] = []
 

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.api.documents import read_documents
+from tokenmill.config import yaml_values
 from tokenmill.data.flat_tables.writing import FORMATS, SHEET_FORMATS, find_format, write_table
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.row_layout import RowLayout
@@ -59,7 +60,7 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
     record_output_file(run_dir, path)
     if keeps_columns or find_format(path) in SHEET_FORMATS:
         return write_table(path, lambda: _read_rows(run_dir))
-    options = config.build(WriterConfig, {"format": find_format(path)}, path)
+    options = yaml_values.build(WriterConfig, {"format": find_format(path)}, path)
     count = 0
     has_rows = False
     with storage.OutputFile(storage.absolute(path)) as file:

@@ -11,10 +11,12 @@ from typing import Annotated, Any
 import typer
 import yaml
 
-from tokenmill import config, recipes, storage, system
+from tokenmill import recipes, storage
 from tokenmill.api.arguments import DRY_RUN
 from tokenmill.backends.processes import ProcessesExecutor
-from tokenmill.custom import import_custom
+from tokenmill.base import system
+from tokenmill.config import yaml_values
+from tokenmill.config.custom import import_custom
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.code_updates import restart_frozen
@@ -182,7 +184,7 @@ def executor_class(name: str) -> Any:
     if "." in name:
         return import_custom(name, "class", "--executor")
     if name not in _EXECUTORS:
-        raise config.unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
+        raise yaml_values.unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
     return pkgutil.resolve_name(_EXECUTORS[name])
 
 
@@ -376,7 +378,9 @@ def _sbatch_options_url(run_dir: str) -> str:
 def _read_sbatch_options(run_dir: str) -> dict[str, Any]:
     url = _sbatch_options_url(run_dir)
     return (
-        config.build(SbatchOptions, storage.read_json(url), url).sbatch_options if storage.exists(url) else {}
+        yaml_values.build(SbatchOptions, storage.read_json(url), url).sbatch_options
+        if storage.exists(url)
+        else {}
     )
 
 
@@ -422,7 +426,9 @@ def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
     options = _read_sbatch_options(run_dir) | placement.sbatch_options
     if placement.executor and placement.site:
         return replace(placement, **options)
-    old = config.build(PlacementOptions, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir))
+    old = yaml_values.build(
+        PlacementOptions, storage.read_json(_placement_url(run_dir)), _placement_url(run_dir)
+    )
     if old.site and storage.is_local(old.site) and not placement.site and not os.access(old.site, os.R_OK):
         copy = _site_copy(run_dir, old.site)
         if storage.exists(copy):  # its checkout is deleted, or is a colleague's
@@ -472,7 +478,7 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
 
 def _warn_of_older_code(run_dir: str, site: str) -> None:
     """Say where the run's frozen code reads a site's file otherwise than this release and its plans do."""
-    clauses = describe_older_reading(config.load_yaml(site).mapping)
+    clauses = describe_older_reading(yaml_values.load_yaml(site).mapping)
     if clauses and lacks_module(run_dir, command_line.__name__):
         warn_once(
             f"{site}: the run's frozen code is from an earlier release, which {', and '.join(clauses)}. "

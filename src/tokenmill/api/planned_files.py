@@ -4,7 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError
 from tokenmill.html import units
 from tokenmill.listing.file_types import (
@@ -103,7 +104,9 @@ def _find_column_error(job: Job, files: _Files, survey: InputSurvey) -> InputErr
         end = min(file.num_bytes, _MAX_CHECKED_BYTES)
         piece = Piece(url=file.url, name=file.name, file_index=0, start=0, end=end, num_bytes=file.num_bytes)
         try:
-            next(read_documents([piece], config.build(ReaderConfig, job.config["reader"], job.name)), None)
+            next(
+                read_documents([piece], yaml_values.build(ReaderConfig, job.config["reader"], job.name)), None
+            )
         except InputError as error:
             error.scope_fix(FixScope(job=job.name))
             return error

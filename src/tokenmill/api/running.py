@@ -21,7 +21,7 @@ from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
-from tokenmill.config import Override, load_yaml
+from tokenmill.config.yaml_values import Override, load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.executors.main_module import names_in_main
 from tokenmill.run_folder.jobs.job import Recipe

@@ -11,7 +11,8 @@ from tokenmill.api.passes.commands import PassKeywords, RemovalKeywords, open_pl
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.backends.queues import recipe_status
-from tokenmill.checkpoint_index import read_metrics
+from tokenmill.checkpoint.index import read_metrics
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.inputs.other_runs import find_result
@@ -24,7 +25,6 @@ from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
-from tokenmill.values import check_range
 
 __all__ = ["Plot", "Run", "open_run"]
 

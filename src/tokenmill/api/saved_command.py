@@ -13,7 +13,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config, recipes, storage
+from tokenmill import recipes, storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
@@ -89,16 +90,16 @@ def read_command(run_dir: str) -> SavedCommand:
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
         )
-    return _relocate(config.build(SavedCommand, storage.read_json(url), url), run_dir)
+    return _relocate(yaml_values.build(SavedCommand, storage.read_json(url), url), run_dir)
 
 
-def read_recipe_values(run_dir: str) -> config.Values:
+def read_recipe_values(run_dir: str) -> yaml_values.Values:
     """Return the file of a run's recipe, with the overrides of its jobs that the run has so far."""
     saved = read_command(run_dir)
     if saved.text:
-        values = config.parse_yaml(saved.text, saved.recipe)
+        values = yaml_values.parse_yaml(saved.text, saved.recipe)
     else:
-        values = config.load_yaml(_shipped_file(saved.recipe))
+        values = yaml_values.load_yaml(_shipped_file(saved.recipe))
     return preview_overrides(values, saved.overrides)
 
 
@@ -107,7 +108,7 @@ def read_moved_command(run_dir: str) -> SavedCommand | None:
     url = storage.join(run_dir, _FILE)
     if not is_run(run_dir) or not storage.exists(url):
         return None
-    saved = config.build(SavedCommand, storage.read_json(url), url)
+    saved = yaml_values.build(SavedCommand, storage.read_json(url), url)
     moved = _relocate(saved, run_dir)
     return moved if moved != saved else None
 
@@ -133,10 +134,10 @@ def _relocate(saved: SavedCommand, run_dir: str) -> SavedCommand:
         found = (relocator.locate(before), relocator.locate_run(before))
         return next((url for url in found if url != before and url in used), value)
 
-    overrides = list(config.parse_overrides(saved.overrides))
+    overrides = list(yaml_values.parse_overrides(saved.overrides))
     for index, each in enumerate(overrides):
         if each.path[0] == "inputs" and (value := locate(each.value)) != each.value:
-            overrides[index] = config.Override.from_value(each.key, value)
+            overrides[index] = yaml_values.Override.from_value(each.key, value)
     return replace(
         saved, recipe=relocator.locate(saved.recipe), overrides=tuple(overrides), working_dir=folder
     )
@@ -157,7 +158,9 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
         print(note, file=sys.stderr)
     folder = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # A replaced override stays, since those after it may name what it has added.
-    kept = [each for each in config.parse_overrides(saved.overrides) if each.path[2:] != ("stop_at_step",)]
+    kept = [
+        each for each in yaml_values.parse_overrides(saved.overrides) if each.path[2:] != ("stop_at_step",)
+    ]
     changed = replace(saved, overrides=(*kept, *new), working_dir=folder)
     if not os.path.samefile(folder, "."):
         _refuse_relative_inputs(new, folder, run_url)
@@ -190,7 +193,7 @@ def _find_file(saved: SavedCommand, run_url: str) -> str:
     return copy
 
 
-def _refuse_relative_inputs(overrides: Sequence[config.Override], folder: str, run_url: str) -> None:
+def _refuse_relative_inputs(overrides: Sequence[yaml_values.Override], folder: str, run_url: str) -> None:
     """Refuse a new input that would be searched in the run's working folder, where it was not typed."""
     for override in overrides:
         items = override.value if isinstance(override.value, list) else [override.value]

@@ -12,13 +12,14 @@ from pathlib import Path
 
 import yaml
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.api.saved_command import SavedCommand
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import site_folders
@@ -69,8 +70,8 @@ def load_script(
         "resources": {"tasks": 1, "max_lost": MAX_RESTARTS + 1},
     }
     text = yaml.safe_dump({"name": JOB, "jobs": {JOB: job}}, default_style='"')
-    parsed = config.parse_yaml(text, JOB)
-    later = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_yaml(text, JOB)
+    later = yaml_values.parse_overrides(overrides)
     complete = _complete_flags(values, flags)
     full = (*resolve_flags(parsed, complete, placement, own=(), is_plan=False, later=later), *later)
     recipe = recipe_of_values(parsed, full)
@@ -144,7 +145,7 @@ def _choose_repetition(
     last = _find_last_job(run_dir)
     if last is None:
         return 0
-    earlier = config.build(ScriptConfig, last.job.config, last.url)
+    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url)
     # Another command may have overwritten what an earlier job of this one wrote.
     if replace(earlier, repetition=0) != values:
         return earlier.repetition + 1

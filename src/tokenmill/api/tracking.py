@@ -5,13 +5,13 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from tokenmill.api.options import print_warning
+from tokenmill.config.values import build
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.reading import read_run
 from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
-from tokenmill.values import build
 
 __all__: list[str] = []
 

@@ -24,7 +24,7 @@ from tokenmill.backends.pool.fork_server import ForkedProcess, ForkServers, star
 from tokenmill.backends.pool.preload import choose_family, exit_task
 from tokenmill.backends.pool.workers import WorkerPool, locate_output
 from tokenmill.backends.stopping import record_killed, wait_for_stop
-from tokenmill.environment import set_defaults, variable
+from tokenmill.base.environment import set_defaults, variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.entry_process import divide_cores, empty_stdin, limit_threads, show_share

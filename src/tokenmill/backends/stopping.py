@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
 from tokenmill import storage
+from tokenmill.base.system import is_main_thread
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.stop import Stop
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.system import is_main_thread
 
 __all__: list[str] = []
 

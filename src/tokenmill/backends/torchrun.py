@@ -18,7 +18,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.backends.stopping import SAVE_SECONDS, saving_on_signals
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.gangs.roll_call import START_SECONDS

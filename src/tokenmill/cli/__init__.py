@@ -26,13 +26,13 @@ import typer
 from typer.core import TyperGroup
 
 from tokenmill.api.stream_encoding import adapt_streams
+from tokenmill.base.deferred import defer_dataclass_methods
+from tokenmill.base.environment import use_utf8
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
 from tokenmill.cli.parsing.other_commands import advise_command, translate_command
 from tokenmill.cli.parsing.words import suggest
-from tokenmill.deferred import defer_dataclass_methods
-from tokenmill.environment import use_utf8
+from tokenmill.config.values import missing_package
 from tokenmill.errors import TokenmillError
-from tokenmill.values import missing_package
 
 __all__ = ["COMMANDS", "app", "main"]
 

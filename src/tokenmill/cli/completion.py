@@ -5,8 +5,8 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, command
+from tokenmill.config.values import unknown
 from tokenmill.editing.shells import SCRIPTS, format_candidates, split_line
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

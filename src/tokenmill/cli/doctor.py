@@ -25,7 +25,7 @@ from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.policy.access import with_trial
 from tokenmill.cli.command import Output, SetOption, command
-from tokenmill.config import Override, parse_overrides
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import read_evidence
 from tokenmill.doctor.gang_size import GangSize, gang_size

@@ -12,8 +12,8 @@ from tokenmill.api.driving import DriverArguments, drive_run, leave_run, with_se
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of, use_frozen_code
 from tokenmill.backends.controllers import check_kind, hand_over, with_standby
+from tokenmill.base.environment import variable
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
-from tokenmill.environment import variable
 from tokenmill.errors import IdentityError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.trust import confirm_run

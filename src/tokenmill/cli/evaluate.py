@@ -28,7 +28,8 @@ from tokenmill.api.evaluation_results import (
 from tokenmill.cli.command import Output, SetOption, app, command
 from tokenmill.cli.evaluate_models import evaluate_models
 from tokenmill.cli.parsing.path_values import find_run
-from tokenmill.config import Values, build, override
+from tokenmill.config.values import Place, T, nearest
+from tokenmill.config.yaml_values import Values, build, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import pairs
@@ -49,7 +50,6 @@ from tokenmill.html.markup import tag
 from tokenmill.html.page import card, figure_grid, full_page
 from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.telemetry import Report
-from tokenmill.values import Place, T, nearest
 
 __all__: list[str] = []
 

@@ -19,7 +19,7 @@ from tokenmill.cli.command import Output
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.result_files import check_result_file, write_result_file
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config import parse_overrides
+from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks import MAX_SHARDS
 

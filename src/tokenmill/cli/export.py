@@ -11,20 +11,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from tokenmill import config, storage
-from tokenmill.allowed_code import allow_imports
+from tokenmill import storage
 from tokenmill.api.options import AllowModulesOption
 from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
+from tokenmill.config import yaml_values
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
-from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.temporary import temporary_folder
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 
@@ -201,7 +202,7 @@ def _choose_writer(request: _Request, output: Output) -> _Writer:
         return lambda folder, _: _copy_adapter(request, folder)
     values = {"format": request.kind, "dtype": request.dtype, "gguf_card": request.is_upload}
     values |= {"exact_tokenizer": True, **_take_context(request.model)}
-    options = config.build(ModelExportConfig, values, "tokenmill export")
+    options = yaml_values.build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
     if request.dtype in K_QUANTS:
         find_quantizer(request.dtype, "--")
@@ -280,7 +281,7 @@ def _upload(write: _Writer, url: str, *, public: bool) -> tuple["ExportedModel",
 
     A repeated export has the same bytes, so the Hub asks only for the files that have not arrived.
     """
-    from tokenmill.object_store.hub_upload import HubUpload
+    from tokenmill.storage.hub_upload import HubUpload
     from tokenmill.training.checkpointing.model_card import CARD_NAME, PLACE
 
     upload = HubUpload(url, contextlib.nullcontext, is_model=True)
@@ -311,7 +312,7 @@ def _refuse_ollama_address(folder: str) -> None:
 def _check_target(url: str, kind: str, *, is_file: bool, public: bool) -> None:
     """Refuse an unknown format, and a place that holds anything; ``_upload`` checks a repository."""
     if kind not in _FORMATS:
-        raise config.unknown("format", kind, _FORMATS, "--format")
+        raise yaml_values.unknown("format", kind, _FORMATS, "--format")
     if is_file and kind != "gguf":
         raise ConfigError("the name of a GGUF file", where=url, expected=f"a folder for --format {kind}")
     if storage.is_hub(url):
@@ -368,7 +369,7 @@ def _convert(
     options: "ModelExportConfig", request: _Request, folder: str, gguf_name: str, meter: ProgressMeter | None
 ) -> "ExportedModel":
     """Export a checkpoint; an external model is read in place, through a temporary index."""
-    from tokenmill import checkpoint
+    from tokenmill.checkpoint import tensor_files
     from tokenmill.inference.quantization.kept_answers import describe_kept_answers
     from tokenmill.models.gguf.k_quants import K_QUANTS
     from tokenmill.models.gguf.writer import PACKED
@@ -384,7 +385,7 @@ def _convert(
             return _convert(options, merged, folder, gguf_name, meter)
     if source.state is not None:
         own = source.load_tokenizer()
-        opened = checkpoint.open_folder(source.url)
+        opened = tensor_files.open_folder(source.url)
         options = replace(options, prompt_defaults=_decide_on_prompt(request, source.tuning, own))
         done = export_model(options, opened, own, folder, gguf_name=gguf_name, meter=meter)
         if done.dtype not in PACKED + K_QUANTS:

@@ -10,7 +10,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config import Place
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import IdentityError
 from tokenmill.inputs.finder import FETCH_RUN, InputFinder
 from tokenmill.run_folder.files.paths import is_run

@@ -14,8 +14,8 @@ import typer
 
 from tokenmill import moved, recipes
 from tokenmill.cli.command import Output, command
-from tokenmill.config import load_entry, nearest
-from tokenmill.custom import import_custom
+from tokenmill.config.custom import import_custom
+from tokenmill.config.yaml_values import load_entry, nearest
 from tokenmill.data.filters.custom import find_class
 from tokenmill.editing.docstrings import read_declarations, summarize
 from tokenmill.editing.keys import DescribedKey, format_default

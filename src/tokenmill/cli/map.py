@@ -24,10 +24,11 @@ from tokenmill.api.options import (
     stdout_to_stderr,
 )
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.base.environment import variables
+from tokenmill.base.system import count_cores
 from tokenmill.cli.command import Output, SetOption, TokenmillCommand, command, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, suggest
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.environment import variables
 from tokenmill.errors import ItemError, JobError, MapError
 from tokenmill.mapping.command import CommandResult, ShellCommand, read_stamps
 from tokenmill.mapping.command_context import build_command, find_edited_scripts, name_parts
@@ -36,7 +37,6 @@ from tokenmill.mapping.placeholders import parse_command
 from tokenmill.mapping.versions import SHORT_DIGITS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.secrets import secret_values
-from tokenmill.system import count_cores
 
 __all__: list[str] = []
 

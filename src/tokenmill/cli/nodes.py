@@ -12,6 +12,7 @@ from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor, site_of
 from tokenmill.backends.queues import on_route, queue_access
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import launches_of
@@ -27,7 +28,6 @@ from tokenmill.executors.nodes.exclusions import (
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reading import folders_of, read_run
-from tokenmill.values import unknown
 
 __all__ = ["nodes"]
 

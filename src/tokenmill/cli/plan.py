@@ -27,7 +27,7 @@ from tokenmill.cli.command import (
 )
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
-from tokenmill.config import parse_overrides
+from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.downloads import download_models
 from tokenmill.recipes.loading import load_for_estimate

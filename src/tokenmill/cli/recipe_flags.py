@@ -10,14 +10,15 @@ from typing import Any
 
 import typer
 
-from tokenmill import config, recipes
+from tokenmill import recipes
 from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
-from tokenmill.deferred import lazy_pattern
+from tokenmill.config import yaml_values
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -163,8 +164,8 @@ class SplitLine:
                 print_warning(f"warning: --{name} is given more than once, and only its last value is used")
 
     def resolve(
-        self, values: config.Values, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
-    ) -> list[config.Override]:
+        self, values: yaml_values.Values, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
+    ) -> list[yaml_values.Override]:
         """Return the overrides that the flags stand for in a recipe, before the ``later`` ones."""
         hide_in_streams(build_redactor([{flag.name: list(flag.words)} for flag in self.flags], {}, ()).text)
         # The command that is offered for --dependency detaches, so it could not write the file.
@@ -191,12 +192,12 @@ def current_line() -> SplitLine:
 
 def read_flag_overrides(
     recipe: str, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
-) -> list[config.Override]:
+) -> list[yaml_values.Override]:
     """Return the overrides that the flags of the running command stand for."""
     line = current_line()
     if not line.flags:
         return []
-    return line.resolve(config.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
+    return line.resolve(yaml_values.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
 
 
 def _is_file_name(path: str) -> bool:

@@ -23,7 +23,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.editing.keys import DescribedKey, list_recipe_keys
 from tokenmill.editing.schemas import load_schema, without_schema_line
 from tokenmill.errors import ConfigError, MissingExtraError
@@ -102,7 +103,7 @@ def _paragraphs(lines: Sequence[str]) -> tuple[str, ...]:
 def describe_recipe(name: str, *, has_members: bool = True) -> dict[str, Any]:
     """Header, inputs, jobs and command line of a recipe, as plain values."""
     url = find_recipe(name)
-    values = config.load_yaml(url)
+    values = yaml_values.load_yaml(url)
     recipe = load_outline(values)
     text = storage.read_text(url)
     header = read_header(text)
@@ -123,7 +124,7 @@ def describe_recipe(name: str, *, has_members: bool = True) -> dict[str, Any]:
     return {"name": recipe.name, "file": storage.absolute(url), **about}
 
 
-def _describe_options(values: config.Values) -> list[dict[str, str]]:
+def _describe_options(values: yaml_values.Values) -> list[dict[str, str]]:
     """Return the declared options, each with its default if that is known without importing an entry."""
     declared = read_options(values)
     keys = list_recipe_keys(load_schema("recipe"), values.mapping) if declared else []
@@ -157,7 +158,7 @@ def _match_keys(candidates: str, keys: Sequence[DescribedKey]) -> list[Described
     return []
 
 
-def _with_members(outline: Recipe, values: config.Values) -> Recipe:
+def _with_members(outline: Recipe, values: yaml_values.Values) -> Recipe:
     """Return the jobs of all members of a recipe's sweep; its outline if it has none, or needs overrides."""
     if values.mapping.get("sweep"):
         with contextlib.suppress(ConfigError, MissingExtraError):  # ``run`` and ``plan`` report these
@@ -191,7 +192,7 @@ def _command_line(name: str, inputs: Sequence[Mapping[str, Any]]) -> str:
     return shlex.join(words)
 
 
-def _inputs(recipe: Recipe, values: config.Values, lines: Sequence[str]) -> Iterator[dict[str, Any]]:
+def _inputs(recipe: Recipe, values: yaml_values.Values, lines: Sequence[str]) -> Iterator[dict[str, Any]]:
     flags = name_input_flags(RecipeOutline(values))
     for name in values.mapping.get("inputs", ()):
         origin = values.place.origins.get(("inputs", name), "")
@@ -261,7 +262,7 @@ def print_recipe_help(name: str, command: str) -> None:
 
 def _has_writer(url: str, job: str) -> bool:
     """Return whether a job has the options of a writer of documents."""
-    keys = list_recipe_keys(load_schema("recipe"), config.load_yaml(url).mapping)
+    keys = list_recipe_keys(load_schema("recipe"), yaml_values.load_yaml(url).mapping)
     return any(key.name == f"jobs.{job}.config.writer.format" for key in keys)
 
 

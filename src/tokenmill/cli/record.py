@@ -9,6 +9,7 @@ from tokenmill.api.placement import redactor_of
 from tokenmill.api.repetition.changed_trainings import describe_changed_trainings
 from tokenmill.api.saved_command import read_command
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.frozen.software import MAIN_PACKAGES, locate_archive, read_task_packages
 from tokenmill.operations.repeating import list_changed_modules
@@ -19,7 +20,6 @@ from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX, RunRecord, RunSoftware
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.secrets.declared import build_redactor
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

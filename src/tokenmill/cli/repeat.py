@@ -18,7 +18,7 @@ from tokenmill.api.repetition.changed_trainings import describe_changed_training
 from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_options
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config import parse_overrides
+from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.operations import repeating

@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from tokenmill.api.options import print_warning
-from tokenmill.config import Override, parse_overrides
+from tokenmill.base.quantities import parse_duration, parse_size
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.quantities import parse_duration, parse_size
 
 __all__: list[str] = []
 

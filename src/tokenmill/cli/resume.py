@@ -32,12 +32,11 @@ from tokenmill.cli.command import (
 )
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config import Override, parse_overrides
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.inputs.checkpoint_names import parse_step_name
-from tokenmill.object_store.names import PICKLES
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
@@ -46,6 +45,7 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.reading import read_run
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

@@ -22,7 +22,7 @@ from tokenmill.cli.command import (
     SweepOption,
 )
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
-from tokenmill.config import load_yaml, parse_overrides
+from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 

@@ -9,12 +9,12 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill.allowed_code import allow_imports
 from tokenmill.api.options import AllowModulesOption
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError
-from tokenmill.object_store.confinement import confined_to
+from tokenmill.storage.confinement import confined_to
 from tokenmill.telemetry import Throttle
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.samples.lookup import SampleLookup, SampleQuery

@@ -20,7 +20,7 @@ from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_execut
 from tokenmill.api.plan_view import show_plan
 from tokenmill.backends.queues import recipe_status
 from tokenmill.cli.command import Output, SetOption
-from tokenmill.config import Override, parse_overrides
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.run_state import JobStatus

@@ -7,8 +7,9 @@ from typing import Annotated
 
 import typer
 
-from tokenmill import config, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.cli.command import Output
+from tokenmill.config import yaml_values
 from tokenmill.executors.planning.forecast import JobSize
 from tokenmill.recipes.loading import load_for_estimate
 from tokenmill.simulation.scenario import Scenario
@@ -65,9 +66,9 @@ def load_scenario(name: str, overrides: Sequence[str]) -> Scenario:
     Raises:
         ConfigError: no such scenario, or a wrong key or value.
     """
-    values = config.load_yaml(recipes.find("scenario", name, "configs/simulation"))
-    values = config.override(values, overrides)
-    return config.build(Scenario, values.mapping, values.place)
+    values = yaml_values.load_yaml(recipes.find("scenario", name, "configs/simulation"))
+    values = yaml_values.override(values, overrides)
+    return yaml_values.build(Scenario, values.mapping, values.place)
 
 
 def show_simulation(
@@ -91,7 +92,7 @@ def show_simulation(
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())
     for name in scenario.jobs:
         if name not in (known := [job.name for job in loaded.jobs]):
-            raise config.unknown("job", name, known, f"scenario {rehearsal.simulate}: jobs")
+            raise yaml_values.unknown("job", name, known, f"scenario {rehearsal.simulate}: jobs")
     sizes = expected_sizes(loaded, storage.absolute(run_dir)) | dict(measured or {})
     if scenario.only_named:
         loaded = select_jobs(loaded, scenario.jobs)
@@ -110,7 +111,7 @@ def show_simulation(
         storage.write_atomic(storage.absolute(rehearsal.page), page.encode())
     value = {
         "recipe": loaded.name,
-        "scenario": config.plain(scenario),
+        "scenario": yaml_values.plain(scenario),
         "variants": [asdict(one) for one in variants],
         "page": rehearsal.page,
     }

@@ -15,7 +15,6 @@ from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.parsing.path_values import find_default_runs
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.billing.bill import make_bill
 from tokenmill.operations.billing.records import refresh_records
 from tokenmill.operations.billing.text import print_bill
@@ -38,6 +37,7 @@ from tokenmill.operations.training_labels import collect_events
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import driver_of, folders_of
+from tokenmill.storage.names import RUN_JSON
 
 __all__: list[str] = []
 

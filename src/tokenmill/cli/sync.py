@@ -5,12 +5,12 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill import config
 from tokenmill.api.evaluation_results import port_files, read_result
 from tokenmill.api.options import stdout_to_stderr
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.runs import Run
 from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.tracking import record_of_results
 from tokenmill.executors.control.trust import confirm_run
@@ -50,7 +50,7 @@ def sync(
     """
     run = Run(run_dir)
     confirm_run(run_dir)  # it names the servers that get this user's keys
-    changes = dict(map(_read_change, config.parse_overrides(overrides)))
+    changes = dict(map(_read_change, yaml_values.parse_overrides(overrides)))
     statuses = run.jobs.values()
     has_own = any(own_trackers(JobFolder(status.folder).job) for status in statuses)
     if not (
@@ -74,7 +74,7 @@ def sync(
         raise typer.Exit(1)
 
 
-def _read_change(override: config.Override) -> tuple[str, Any]:
+def _read_change(override: yaml_values.Override) -> tuple[str, Any]:
     path = override.path
     if len(path) != 2 or path[0] != "tracking":
         raise ConfigError("not a key of the trackers", where=override.origin, expected="tracking.KEY=VALUE")

@@ -12,9 +12,9 @@ import typer
 from tokenmill import storage
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.parsing.path_values import find_default_runs
+from tokenmill.config.values import missing_package
 from tokenmill.errors import InputError
-from tokenmill.object_store.sharing import user_name
-from tokenmill.values import missing_package
+from tokenmill.storage.sharing import user_name
 
 __all__: list[str] = []
 

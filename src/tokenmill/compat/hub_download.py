@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.inputs.model_names import downloaded
-from tokenmill.object_store.hub import HubPath
-from tokenmill.object_store.hub_download import HubModel, download_file
-from tokenmill.object_store.model_files import is_description, whole_name
-from tokenmill.object_store.names import FileInfo
-from tokenmill.object_store.web_client import WebClient
+from tokenmill.storage.hub import HubPath
+from tokenmill.storage.hub_download import HubModel, download_file
+from tokenmill.storage.model_files import is_description, whole_name
+from tokenmill.storage.names import FileInfo
+from tokenmill.storage.web_client import WebClient
 
 __all__ = ["download_commit", "download_model", "needed_files"]
 

@@ -1,11 +1,11 @@
 """Range checks that alignment and the simulation once had for themselves.
 
-Deprecated: use ``tokenmill.values.check_range``.
+Deprecated: use ``tokenmill.config.values.check_range``.
 """
 
 from collections.abc import Sequence
 
-from tokenmill.values import check_range
+from tokenmill.config.values import check_range
 
 __all__ = ["at_least", "check_ranges", "share"]
 

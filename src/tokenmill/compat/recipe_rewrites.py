@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import Place, parse_overrides, plain
+from tokenmill.config.yaml_values import Place, parse_overrides, plain
 from tokenmill.recipes.benchmark_names import fetch_named_benchmarks
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.section import apply_budget

@@ -6,7 +6,7 @@ Deprecated: use the recipe ``mup-sweep``, which measures the learning rate.
 import math
 from dataclasses import dataclass
 
-from tokenmill.values import check_range
+from tokenmill.config.values import check_range
 
 __all__ = ["Suggestion", "rescale", "suggest"]
 

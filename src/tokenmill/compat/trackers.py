@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from tokenmill import storage
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.installer import install_hint
 from tokenmill.telemetry import Number, Tracker
 
 __all__ = ["Rows", "TrackerKind", "Trackers", "open_trackers"]

@@ -1,12 +1,12 @@
 """A guard for requests of urllib, whose error for a malformed proxy quotes its password.
 
-Deprecated: use ``tokenmill.object_store.web_client.WebClient``.
+Deprecated: use ``tokenmill.storage.web_client.WebClient``.
 """
 
 import contextlib
 from collections.abc import Iterator
 
-from tokenmill.object_store.network.proxies import proxy_error
+from tokenmill.storage.network.proxies import proxy_error
 
 __all__ = ["hiding_malformed_proxy"]
 

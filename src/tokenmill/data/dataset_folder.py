@@ -19,6 +19,7 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.formats.tables import COLUMNS, TableSink
@@ -35,7 +36,6 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.published import FILE_LIST
 from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
-from tokenmill.values import added
 
 __all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
 

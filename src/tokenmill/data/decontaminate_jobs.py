@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.config.values import added
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig, IndexedItem, write_index
@@ -33,7 +34,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import added
 
 __all__ = ["DecontaminateJobConfig", "NgramIndexConfig", "TaskConfig", "run_filter", "run_index"]
 

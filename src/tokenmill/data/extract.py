@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.fast import NEWEST_VERSION
@@ -18,7 +19,6 @@ from tokenmill.data.formats.html import is_html
 from tokenmill.data.formats.office import CONVERTED_KEY
 from tokenmill.data.formats.pdf import PAGES_KEY
 from tokenmill.data.wiki.reader import REVISION_KEY
-from tokenmill.values import added
 
 __all__ = ["ExtractConfig"]
 

@@ -7,6 +7,7 @@ import logging
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.config.values import Place, check_range, unknown
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
@@ -25,7 +26,6 @@ from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
-from tokenmill.values import Place, check_range, unknown
 
 __all__ = ["FineWeb2FilterConfig", "FineWeb2LanguageConfig", "filters_of", "run_filter", "run_language"]
 

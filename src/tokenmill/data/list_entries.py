@@ -10,8 +10,8 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from urllib.parse import unquote
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []

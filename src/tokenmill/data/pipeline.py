@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.config.values import added
 from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, pieces_of, with_inputs
@@ -67,7 +68,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
-from tokenmill.values import added
 
 __all__ = [
     "BLOCKS",

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.config.values import added, check_range
 from tokenmill.data.batches import Batch, cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input, encode_repositories
 from tokenmill.data.document import Document
@@ -39,7 +40,6 @@ from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.special import END_TOKENS, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
-from tokenmill.values import added, check_range
 
 __all__ = [
     "TokenizeConfig",

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.config.values import added, check_range
 from tokenmill.data.readers import Account, ReaderConfig
 from tokenmill.data.tokenizer_report import add_to_report
 from tokenmill.data.trained.bpe import train_tokenizer
@@ -15,7 +16,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions
-from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
 from tokenmill.data.formats.kept_rows import drop_outdated_cells
 from tokenmill.data.formats.tables import TableSink
@@ -13,7 +14,6 @@ from tokenmill.data.removal.frames import LayoutWriter, read_layout
 from tokenmill.data.removal.later_jobs import read_run_rules
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task, TaskOutput
-from tokenmill.values import check_range
 
 __all__ = ["PortWriter", "WriterConfig", "WriterFormat"]
 

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
-from tokenmill.quantities import parse_duration
 
 __all__: list[str] = []
 

@@ -29,13 +29,13 @@ from tokenmill.api.driving import RunMode
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function, print_warning
 from tokenmill.api.running import build_placement
+from tokenmill.config.values import missing_package
 from tokenmill.datatrove.arguments import find_stock_class, is_for_slurm
 from tokenmill.datatrove.ranks import list_ranks, speed_up_package_checks
 from tokenmill.datatrove.script_run import ScriptOptions, ScriptRun, ScriptStage
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.pickles import Digester, pickle_value
 from tokenmill.run_folder.files.events import warn_once
-from tokenmill.values import missing_package
 
 __all__: list[str] = []
 

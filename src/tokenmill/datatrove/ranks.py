@@ -16,10 +16,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.data.datatrove_blocks import preload_splitter, speed_up
 from tokenmill.errors import FormatError
-from tokenmill.object_store.names import PICKLES
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.run_folder.jobs.preloads import Preloads
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

@@ -19,17 +19,19 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-from tokenmill import config, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, uses_sbatch
 from tokenmill.api.run_notices import warn_of_stale_modules
 from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.base.environment import variables
+from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
-from tokenmill.environment import variables
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_pickles, confirm_run
@@ -37,7 +39,6 @@ from tokenmill.executors.frozen.pickles import Digester, hash_bytes, pickle_valu
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.main_module import without_main_module
 from tokenmill.executors.worker import redactor
-from tokenmill.object_store.names import PICKLES
 from tokenmill.operations.report import write_report
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.run_folder.files.paths import has_manifest, is_run
@@ -47,7 +48,7 @@ from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of, list_job_folders
-from tokenmill.values import Place
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
@@ -260,7 +261,7 @@ class ScriptRun:
             manner = replace(manner, controller="process")
         driven = jobs if is_last else self._select_new(jobs)
         kept = {name: self._started[name] for name in jobs if name not in driven}
-        values = config.Values(mapping={"name": "datatrove", "jobs": driven}, place=Place("the script"))
+        values = yaml_values.Values(mapping={"name": "datatrove", "jobs": driven}, place=Place("the script"))
         with without_main_module(), tempfile.TemporaryDirectory() as scratch:
             recipe = recipe_of_values(values)
             refuse_foreign(recipe, self._url)
@@ -342,7 +343,7 @@ class ScriptRun:
             return placement
         values: dict[str, Any] = {}
         if placement.site:
-            values = config.load_yaml(recipes.find("site", placement.site, "slurm")).mapping
+            values = yaml_values.load_yaml(recipes.find("site", placement.site, "slurm")).mapping
             values = {"name": recipes.load_site(placement.site).name, **values}
         if any(map(storage.is_web, values.get("notify", ()))):
             what = "the run keeps a copy of the site, which would show the URL of its webhook"

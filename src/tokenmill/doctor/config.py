@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from tokenmill.values import check_range
+from tokenmill.config.values import check_range
 
 __all__ = ["DoctorConfig"]
 

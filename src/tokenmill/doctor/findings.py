@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.base.installer import install_hint
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
 from tokenmill.html import units
-from tokenmill.installer import install_hint
 from tokenmill.run_folder.evidence.failures import at_fault
 from tokenmill.run_folder.evidence.records import (
     AttemptRecord,

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import GangError
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 

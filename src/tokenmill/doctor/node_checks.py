@@ -12,10 +12,11 @@ import time
 
 import torch
 
-from tokenmill import storage, system
+from tokenmill import storage
+from tokenmill.base import system
+from tokenmill.base.environment import variable
 from tokenmill.doctor.journal import CheckJournal, CheckResult
 from tokenmill.doctor.timing import best_seconds, sustained_rate
-from tokenmill.environment import variable
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.executors.machine_gpus import visible_gpus

@@ -4,13 +4,13 @@ import json
 
 import torch
 
+from tokenmill.base.environment import variable
 from tokenmill.doctor import link_checks, model_checks, node_checks
 from tokenmill.doctor.config import DoctorConfig
 from tokenmill.doctor.journal import CheckJournal
 from tokenmill.doctor.kernel_checks import check_kernels
 from tokenmill.doctor.library_checks import check_libraries
 from tokenmill.doctor.pairs import network_partners
-from tokenmill.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.fabric import TRANSPORT_KEY
 from tokenmill.executors.worker import VISIBLE_GPUS

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import torch
 
-from tokenmill import system
+from tokenmill.base import system
 
 __all__ = ["best_seconds", "sustained_rate", "synchronize"]
 

@@ -15,19 +15,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.api.saved_command import read_recipe_values
+from tokenmill.config import yaml_values
 from tokenmill.editing.keys import DescribedKey, list_recipe_keys
 from tokenmill.editing.schemas import load_schema
 from tokenmill.editing.shells import CompletedWord
 from tokenmill.errors import TokenmillError
 from tokenmill.inputs.named_files import named_files
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import find_model_input, preview_overrides
 from tokenmill.recipes.keys.standard import ALL_OPTIONS
 from tokenmill.run_folder.reading import read_run
+from tokenmill.storage.names import RUN_JSON
 
 __all__: list[str] = []
 
@@ -166,7 +167,7 @@ def _read_recipe(line: _Line) -> dict[str, Any]:
     if line.command == "resume":
         values = read_recipe_values(name)
     else:
-        values = config.load_yaml(recipes.find_recipe(name))
+        values = yaml_values.load_yaml(recipes.find_recipe(name))
     return preview_overrides(values, line.overrides).mapping
 
 
@@ -175,7 +176,7 @@ def _find_recipe_flags(line: _Line) -> dict[str, Any]:
     if line.command not in ("run", "plan", "resume"):
         return {}
     try:
-        outline = RecipeOutline(config.Values(_read_recipe(line), config.Place("")))
+        outline = RecipeOutline(yaml_values.Values(_read_recipe(line), yaml_values.Place("")))
         flags: dict[str, Any] = {flag: [] for flag in list_flags(outline)}
     except (TokenmillError, OSError):  # the command itself will say what is wrong
         return {}

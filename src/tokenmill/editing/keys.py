@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.recipes.keys.schema import Schema, referred_name
 from tokenmill.recipes.keys.walking import ABSENT, SchemaKey, list_members, walk_keys
 
@@ -81,7 +81,7 @@ def format_yaml(value: Any) -> str:
         return f"[{', '.join(map(format_yaml, value))}]"
     if isinstance(value, str) and re.fullmatch(r"(?i)(?!(true|false|null)$)[a-z_][\w./-]*", value):
         return value
-    return config.format_value(value, "a recipe")
+    return yaml_values.format_value(value, "a recipe")
 
 
 def _describe(key: SchemaKey) -> DescribedKey:

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.data.filters.custom import find_class
 from tokenmill.editing.keys import DescribedKey, list_keys, list_recipe_keys
 from tokenmill.editing.schema_builder import SchemaBuilder
@@ -65,7 +66,7 @@ def look_up_part(name: str, part: str) -> KeyListing:
         names += [[path[0], *path[2:]] for path in names if path[1:2] == ["config"]]
         depth = part.removeprefix("jobs.").count(".") + 1 if job else 1
         known = {".".join(path[:depth]) for path in names if not job or path[0] == job_name}
-        raise config.unknown("key" if job else "job or section", part, known, f"tokenmill fields {name}")
+        raise yaml_values.unknown("key" if job else "job or section", part, known, f"tokenmill fields {name}")
     notes = [f"Change one with `tokenmill run {shlex.quote(name)} --set KEY=VALUE`."]
     shown = [each for each in recipe["jobs"] if any(key.name.startswith(f"jobs.{each}.") for key in keys)]
     if any("budget" in recipe or "size" in (recipe["jobs"][each].get("inputs") or ()) for each in shown):
@@ -94,7 +95,7 @@ def _look_up_usual_job(schema: Schema, part: str) -> KeyListing | None:
     """Return the keys of the entry that most shipped recipes have in a job of this name."""
     job = part.partition(".")[0]
     files = {name: file for name, file in recipes.list_recipes().items() if is_shipped(file)}
-    jobs = {name: config.load_yaml(file).mapping["jobs"] for name, file in files.items()}
+    jobs = {name: yaml_values.load_yaml(file).mapping["jobs"] for name, file in files.items()}
     entries = {name: each[job]["entry"] for name, each in jobs.items() if job in each}
     if not entries:
         return None
@@ -109,7 +110,7 @@ def _look_up_usual_job(schema: Schema, part: str) -> KeyListing | None:
 
 def _read_recipe(name: str) -> dict[str, Any]:
     """Return the values of a recipe's file. Its jobs may be wrong, which is a reason to look them up."""
-    values = config.load_yaml(recipes.find_recipe(name))
+    values = yaml_values.load_yaml(recipes.find_recipe(name))
     jobs = values.mapping.get("jobs")
     if not isinstance(jobs, dict) or not all(
         isinstance(job, dict) and "entry" in job for job in jobs.values()
@@ -147,7 +148,7 @@ def _add_custom_classes(schema: Schema, job: Mapping[str, Any], where: str) -> N
     builder = SchemaBuilder(has_references=True, definitions=definitions)
     entry = str(job["entry"])
     if ("entry", entry) not in read_cases(definitions["Job"]) and not entry.startswith("${"):
-        options = builder.build(config.load_entry(entry, where)[1])
+        options = builder.build(yaml_values.load_entry(entry, where)[1])
         definitions["Job"]["allOf"].append(build_case("entry", [entry], {"properties": {"config": options}}))
         return
     blocks = job["config"].get("blocks") if isinstance(job.get("config"), Mapping) else None

@@ -4,11 +4,11 @@ import dataclasses
 import json
 from typing import Any, cast
 
-from tokenmill.config import format_value
+from tokenmill.config.values import plain
+from tokenmill.config.yaml_values import format_value
 from tokenmill.editing.docstrings import read_declarations, summarize
 from tokenmill.recipes.keys.block_defaults import NEW_BLOCK_DEFAULTS
 from tokenmill.recipes.keys.schema import Schema, TypeSchemaBuilder
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -4,8 +4,8 @@ import json
 import re
 from pathlib import Path
 
+from tokenmill.config.values import unknown
 from tokenmill.recipes.keys.schema import Schema
-from tokenmill.values import unknown
 
 __all__ = ["load_schema"]
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 
 from tokenmill import storage
-from tokenmill.checkpoint import INDEX_NAME, open_pieces
+from tokenmill.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.generation import local_generator, score_problems

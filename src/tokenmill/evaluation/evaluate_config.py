@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.custom import import_custom
+from tokenmill.config.custom import import_custom
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
@@ -14,7 +15,6 @@ from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
-from tokenmill.values import added, check_range
 
 __all__ = ["DetailsMergeConfig", "EvaluateConfig", "GenerativeConfig"]
 

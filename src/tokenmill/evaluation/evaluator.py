@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from tokenmill import __version__
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.backend import ModelBackend, Question, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
@@ -42,7 +43,6 @@ from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
-from tokenmill.values import plain
 
 __all__ = ["evaluate_resumably", "make_header", "make_task_manager", "update_counters"]
 

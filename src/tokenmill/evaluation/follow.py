@@ -21,7 +21,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make_task_manager, read_items
@@ -32,7 +34,6 @@ from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStop
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.tracking.tracked_job import TrackedJob, track_job
-from tokenmill.values import check_range
 
 __all__ = ["FollowConfig", "run"]
 
@@ -131,7 +132,7 @@ def _follow(config: FollowConfig, task: Task, results: StepResults, tracked: Tra
 def _list_checkpoints(name: str, task: Task) -> dict[int, str]:
     """Return the folder of each checkpoint of a training, by its step, oldest first."""
     if "/" in name:
-        return {step: checkpoint.step_folder(name, step) for step in checkpoint.list_steps(name)}
+        return {step: tensor_files.step_folder(name, step) for step in tensor_files.list_steps(name)}
     history = TrainingHistory(folders_of(task.run_url, name)[name])
     return {saved.step: saved.url for saved in history.own_checkpoints if saved.has_state}
 
@@ -155,7 +156,7 @@ def _evaluate(config: EvaluateConfig, task: Task, results: StepResults, folder: 
     try:
         header, records = evaluate_shard(config, _checkpoint_task(task, folder, step))
     except (TokenmillError, OSError):
-        if storage.exists(storage.join(folder, checkpoint.INDEX_NAME)):
+        if storage.exists(storage.join(folder, tensor_files.INDEX_NAME)):
             raise
         task.log.warning("step %d was removed before it was evaluated", step)
         task.counters.add("missed_steps")

@@ -16,7 +16,8 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from tokenmill.checkpoint import State
+from tokenmill.checkpoint.tensor_files import State
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
@@ -45,7 +46,6 @@ from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.trainer import build_folder_ports, check_with_folders, estimate_with_folders
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
-from tokenmill.values import check_range
 
 __all__ = ["InTrainingConfig", "run"]
 

@@ -18,13 +18,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.operations.results import UNTRAINED_ROW
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
-from tokenmill.values import check_range
 
 __all__ = ["NgramConfig", "ngram_losses", "run"]
 

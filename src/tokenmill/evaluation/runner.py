@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import nearest
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
@@ -34,7 +35,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import nearest
 
 __all__ = ["run", "run_merge"]
 

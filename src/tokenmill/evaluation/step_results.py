@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
@@ -91,4 +92,4 @@ class StepResults:
 
 
 def _name(step: int) -> str:
-    return checkpoint.step_folder("", step).lstrip("/")
+    return tensor_files.step_folder("", step).lstrip("/")

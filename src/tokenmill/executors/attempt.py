@@ -22,8 +22,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import tokenmill
-from tokenmill import storage, values
-from tokenmill.allowed_code import allow_imports
+from tokenmill import storage
+from tokenmill.base.system import peak_rss_bytes
+from tokenmill.config import values
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step, watch_documents
 from tokenmill.executors.entry_process import calling_entry
@@ -48,7 +50,6 @@ from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.release import mark_unread, release_unread
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep
 from tokenmill.run_folder.task.world import FileWorld, TaskWorld
-from tokenmill.system import peak_rss_bytes
 from tokenmill.telemetry import Counters, Report
 
 __all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]

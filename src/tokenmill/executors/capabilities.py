@@ -10,12 +10,12 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from tokenmill.config.values import Place
 from tokenmill.executors.demands import GroupSubmitter
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueueAnswer, Submission
 from tokenmill.run_folder.jobs.job import Job, Resources
-from tokenmill.values import Place
 
 if TYPE_CHECKING:
     from tokenmill.executors.launch_code import LaunchCode

@@ -11,11 +11,11 @@ import traceback
 from collections.abc import Iterator
 from typing import NoReturn
 
-from tokenmill.environment import set_variables, variable
+from tokenmill.base.environment import set_variables, variable
+from tokenmill.base.system import count_cores
 from tokenmill.errors import JobError
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.task.document_faults import RECORD_KEY
-from tokenmill.system import count_cores
 
 __all__: list[str] = []
 

@@ -19,7 +19,8 @@ from dataclasses import dataclass, replace
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tokenmill import storage, system
+from tokenmill import storage
+from tokenmill.base import system
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.attempt import TaskPosition, run_watched
 from tokenmill.executors.documents.attempts import record_search_step

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from tokenmill import storage
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import ConfigError
-from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.sharing import user_name
 
 __all__ = [
     "BlockingExecutor",

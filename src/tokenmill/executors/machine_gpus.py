@@ -19,7 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch, SharesGpus
 from tokenmill.executors.worker import VISIBLE_GPUS, variables

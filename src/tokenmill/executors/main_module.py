@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
 from multiprocessing.process import BaseProcess
 
-from tokenmill.child_python import SAFE_PATH_FLAG
+from tokenmill.base.child_python import SAFE_PATH_FLAG
 
 __all__ = ["start_process", "without_main_module"]
 

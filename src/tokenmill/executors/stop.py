@@ -9,8 +9,8 @@ import time
 from types import FrameType
 
 from tokenmill import storage
-from tokenmill.environment import variable
-from tokenmill.quantities import parse_duration
+from tokenmill.base.environment import variable
+from tokenmill.base.quantities import parse_duration
 
 __all__ = ["Stop"]
 

@@ -28,8 +28,8 @@ from pathlib import Path
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.child_python import python_command
-from tokenmill.environment import set_defaults, variable, variables
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import set_defaults, variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition

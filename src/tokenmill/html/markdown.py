@@ -53,7 +53,7 @@ def read_front_matter(card: str) -> Mapping[str, Any]:
     """Return a card's metadata; none if they are missing or damaged."""
     import yaml  # deferred: a task need not have a parser for YAML
 
-    from tokenmill.yaml_limits import check_yaml_limits
+    from tokenmill.config.yaml_limits import check_yaml_limits
 
     match = _FRONT_MATTER.match(card)
     if match is None:

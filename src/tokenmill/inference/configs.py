@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.config.values import added, changed
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.values import added, changed
 
 __all__ = ["EndpointConfig", "EngineConfig", "GenerateConfig"]
 

@@ -5,8 +5,8 @@ from email.message import Message
 from http.client import HTTPConnection
 from urllib.parse import urlsplit
 
-from tokenmill.object_store.network.proxies import is_this_machine
-from tokenmill.object_store.network.transport import HttpRoute
+from tokenmill.storage.network.proxies import is_this_machine
+from tokenmill.storage.network.transport import HttpRoute
 
 __all__ = ["ConnectionPool"]
 

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint import Checkpoint, State, open_pieces
+from tokenmill.checkpoint.tensor_files import Checkpoint, State, open_pieces
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
@@ -51,7 +52,6 @@ from tokenmill.parallel.devices import threads
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import check_range
 
 __all__ = [
     "DTYPES",

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 
 from tokenmill import storage
-from tokenmill.allowed_code import allow_imports
-from tokenmill.checkpoint import Checkpoint, State, open_folder
-from tokenmill.checkpoint_index import TUNING_KEY
+from tokenmill.checkpoint.index import TUNING_KEY
+from tokenmill.checkpoint.tensor_files import Checkpoint, State, open_folder
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
@@ -42,9 +42,9 @@ from tokenmill.models.stored import read_stated_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.native.activity import report_activity
-from tokenmill.object_store.model_files import LAYOUTS
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.storage.model_files import LAYOUTS
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
@@ -33,7 +34,7 @@ def open_base(job: JobFolder) -> Checkpoint:
     """Open the checkpoint that a fine-tuning began with."""
     files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
     urls = {file.name.rpartition("/")[2]: file.url for file in files}
-    return Checkpoint(urls.pop(checkpoint.INDEX_NAME), urls)
+    return Checkpoint(urls.pop(tensor_files.INDEX_NAME), urls)
 
 
 def require_model(saved: SavedStep, where: str) -> str:
@@ -54,7 +55,7 @@ def locate_model(saved: SavedStep) -> str:
     url = saved.url
     if not any(".lora_" in name or name == "model.score.weight" for name in _list_tensors(url)):
         return url
-    opened = checkpoint.open_folder(url)
+    opened = tensor_files.open_folder(url)
     # Adapters on NF4 have learned to correct the rounding of their training's own layers.
     if "model.score.weight" in opened.names or opened.state.extra["config"].get("nf4"):
         return ""
@@ -64,7 +65,7 @@ def locate_model(saved: SavedStep) -> str:
 def _list_tensors(url: str) -> list[str]:
     """Return the names in a checkpoint; none if its index is damaged, which its loader reports."""
     try:
-        return checkpoint.open_folder(url).names
+        return tensor_files.open_folder(url).names
     except FormatError:
         return []
 
@@ -80,12 +81,12 @@ def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     """
     name = f"{_PREFIX}{learned.state.step:06d}"
     url = job.at("progress", name)
-    if storage.exists(storage.join(url, checkpoint.INDEX_NAME)):
+    if storage.exists(storage.join(url, tensor_files.INDEX_NAME)):
         return url
     held = {f"{_PREFIX}{step:06d}" for step in read_holds(job.at("progress"))}
     for other in storage.list_names(job.at("progress")):
         if other.startswith(_PREFIX) and other not in {name, *held} and "." not in other:
-            checkpoint.remove(job.at("progress", other))
+            tensor_files.remove(job.at("progress", other))
     base = open_base(job)
     adapted = {each.removesuffix("lora_a") + "weight" for each in learned.names if _ADAPTER.fullmatch(each)}
     if not adapted <= set(base.names):
@@ -93,10 +94,10 @@ def _merge_adapters(job: JobFolder, learned: Checkpoint) -> str:
     own = f"{url}.{secrets.token_hex(4)}"  # another process may merge the same step
     try:
         _write_merged(own, base, learned)
-        if not storage.exists(storage.join(url, checkpoint.INDEX_NAME)):
+        if not storage.exists(storage.join(url, tensor_files.INDEX_NAME)):
             os.replace(storage.local_path(own), storage.local_path(url))
     finally:
-        checkpoint.remove(own)
+        tensor_files.remove(own)
     return url
 
 
@@ -106,19 +107,19 @@ def _write_merged(url: str, base: Checkpoint, learned: Checkpoint) -> None:
     num_bytes = 0
     for name in (each for each in base.names if each.startswith("model.")):
         if num_bytes > _SHARD_BYTES:
-            shards.append(checkpoint.write_shard(url, len(shards), boxes))
+            shards.append(tensor_files.write_shard(url, len(shards), boxes))
             boxes = {}
             num_bytes = 0
         boxes[name] = Box.whole(_merge_weight(name, base, learned))
         num_bytes += boxes[name].values.nbytes
-    shards.append(checkpoint.write_shard(url, len(shards), boxes))
+    shards.append(tensor_files.write_shard(url, len(shards), boxes))
     for name, source in learned.files.items():
-        if name != checkpoint.INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
+        if name != tensor_files.INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
             storage.write_atomic(storage.join(url, name), storage.read_bytes(source))
             shards.append({"file": name, "sha256": learned.sha256_of(name), "tensors": {}})
     # Without the counters it cannot be mistaken for a checkpoint to resume from.
     extra = {key: value for key, value in learned.state.extra.items() if key != "counters"}
-    checkpoint.write_index(url, replace(learned.state, extra=extra), shards)
+    tensor_files.write_index(url, replace(learned.state, extra=extra), shards)
 
 
 def _merge_weight(name: str, base: Checkpoint, learned: Checkpoint) -> Tensor:

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.inputs.adapter_names import TUNING_NAME, is_adapter, read_base
 from tokenmill.inputs.checkpoint_names import (
@@ -34,7 +34,6 @@ from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.stored import StoredModel, find_model, load_own_tokenizer
 from tokenmill.models.tuning import Tuning
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.paths import is_job, is_run, parse_result_name
 from tokenmill.run_folder.history import SavedStep, TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece
@@ -47,6 +46,7 @@ from tokenmill.run_folder.originals import (
     has_tokenizer,
 )
 from tokenmill.run_folder.reading import folders_of, refuse_swept
+from tokenmill.storage.names import RUN_JSON
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer

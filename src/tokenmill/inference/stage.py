@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.checking.fast_paths import is_on

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import FormatError
 from tokenmill.inference.quantization.bfloat16_layers import Bfloat16Embedding, Bfloat16Linear
 from tokenmill.inference.quantization.quantised import (

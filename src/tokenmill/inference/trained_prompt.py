@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults

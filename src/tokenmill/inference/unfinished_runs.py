@@ -4,7 +4,7 @@ import shlex
 
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
 from tokenmill.run_folder.history import TrainingHistory

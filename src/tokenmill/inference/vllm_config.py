@@ -4,10 +4,10 @@ import math
 import shlex
 from dataclasses import dataclass
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.values import check_range
 
 __all__ = ["CHECKED_VERSION", "MIN_TEMPERATURE", "VllmConfig", "check_model"]
 

@@ -26,16 +26,16 @@ from typing import Any, NamedTuple, Self
 import torch
 
 from tokenmill import storage
-from tokenmill.checkpoint import Checkpoint
-from tokenmill.environment import LOOPBACK_SOCKETS, user_variable
+from tokenmill.base.environment import LOOPBACK_SOCKETS, user_variable
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.storage.temporary import temporary_folder
 
 __all__ = ["SampledTokens", "TokenRequest", "VllmServer"]
 

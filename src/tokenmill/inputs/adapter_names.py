@@ -7,10 +7,10 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inputs.model_names import open_hub_model, path_or_hub
 from tokenmill.inputs.other_runs import merge_command, name_input
-from tokenmill.object_store.model_files import LAYOUTS
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
+from tokenmill.storage.model_files import LAYOUTS
 
 __all__: list[str] = []
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import has_index
+from tokenmill.checkpoint.index import has_index
 from tokenmill.errors import InputError
 from tokenmill.inputs.run_results import find_model_jobs, is_run_folder
 from tokenmill.run_folder.files.paths import has_manifest, is_job

@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from tokenmill import storage
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 from tokenmill.inputs.model_names import is_in_usual_folder
 from tokenmill.listing.options import split_options
@@ -60,7 +60,7 @@ def resolve_dataset(text: str, name: str, where: str, home: Path) -> str:
         return text
     if os.path.exists(home / location):
         return text
-    from tokenmill.object_store import hub  # deferred: it needs fsspec and urllib
+    from tokenmill.storage import hub  # deferred: it needs fsspec and urllib
 
     url = f"hf://datasets/{location}"
     try:

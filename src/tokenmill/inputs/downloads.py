@@ -1,6 +1,6 @@
 """Downloads of a recipe's models, tokenizers and encoders where it is submitted: nodes may have no internet.
 
-The inputs keep their ``hf://`` URLs, and so the jobs their identities; see ``object_store.hub_cache``.
+The inputs keep their ``hf://`` URLs, and so the jobs their identities; see ``storage.hub_cache``.
 """
 
 from collections.abc import Iterator
@@ -71,7 +71,7 @@ def _find_readers(recipe: Recipe) -> Iterator[tuple[str, str, str]]:
 
 def _at_commit_of(text: str, files: list[storage.FileInfo]) -> str:
     """Return the URL of an input at the commit of its listed files, or as it is if there are none."""
-    from tokenmill.object_store.hub import HubPath  # deferred: it needs fsspec and urllib
+    from tokenmill.storage.hub import HubPath  # deferred: it needs fsspec and urllib
 
     place = HubPath.of(split_options(text)[0])
     return replace(place, revision=HubPath.of(files[0].url).revision).url if files else place.url

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.inputs.code_edits import follow_code, with_label

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index
+from tokenmill.checkpoint.index import INDEX_NAME, read_index
 from tokenmill.listing.locations import list_input
-from tokenmill.object_store.model_files import whole_name
 from tokenmill.run_folder.graph import MODEL_PREFIX
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.model_files import whole_name
 
 __all__: list[str] = []
 

@@ -6,12 +6,12 @@ import re
 from typing import TYPE_CHECKING
 
 from tokenmill import storage
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import InputError, MissingExtraError, NetworkError
 from tokenmill.listing.options import split_options
 
 if TYPE_CHECKING:
-    from tokenmill.object_store.hub_download import HubModel
+    from tokenmill.storage.hub_download import HubModel
 
 __all__ = [
     "describe_commit",
@@ -109,7 +109,7 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
 
 def _look_up(match: re.Match[str], text: str, where: str, missing: str) -> str:
     """Return the URL of a name that ``_NAME`` has matched, or of its cached copy if the look-up fails."""
-    from tokenmill.object_store import hub  # deferred: it needs fsspec and urllib
+    from tokenmill.storage import hub  # deferred: it needs fsspec and urllib
 
     name, revision, file = match.groups("")
     file = file.lstrip("/")
@@ -138,7 +138,7 @@ def _look_up(match: re.Match[str], text: str, where: str, missing: str) -> str:
 
 
 def _record_alias(name: str, repository: str) -> None:
-    from tokenmill.object_store import hub, hub_cache
+    from tokenmill.storage import hub, hub_cache
 
     if hub_cache.read_alias(hub.import_library(), name) != repository:
         with contextlib.suppress(OSError):  # the download reports a cache that cannot be written
@@ -147,7 +147,7 @@ def _record_alias(name: str, repository: str) -> None:
 
 def _find_cached(name: str, revision: str, file: str, error: InputError | NetworkError) -> str:
     """Return the URL or path of a downloaded model, with a note on the failed look-up; empty if none."""
-    from tokenmill.object_store import hub, hub_cache
+    from tokenmill.storage import hub, hub_cache
 
     repository = hub_cache.read_alias(hub.import_library(), name)
     place = hub.HubPath(repository=repository, revision=revision, path=file)
@@ -181,7 +181,7 @@ def _find_quantized(url: str, quantization: str, where: str) -> str:
 
 
 def _cached_if_offline(url: str) -> str:
-    from tokenmill.object_store import hub
+    from tokenmill.storage import hub
 
     if not hub.is_offline():
         return url
@@ -193,7 +193,7 @@ def _cached_if_offline(url: str) -> str:
 
 def describe_commit(url: str) -> str:
     """Return the URL with the commit of a model on the Hub or in its cache, and any other path as it is."""
-    from tokenmill.object_store import hub_cache
+    from tokenmill.storage import hub_cache
 
     return open_hub_model(url).url if storage.is_hub(url) else hub_cache.url_of_snapshot(url) or url
 
@@ -204,7 +204,7 @@ def name_in_transformers(folder_url: str) -> dict[str, str]:
     >>> name_in_transformers("hf://team/small@12fd"), name_in_transformers("s3://models/small")
     ({'name': 'team/small', 'revision': '12fd'}, {})
     """
-    from tokenmill.object_store import hub, hub_cache
+    from tokenmill.storage import hub, hub_cache
 
     url = hub_cache.url_of_snapshot(folder_url) or folder_url
     if storage.is_hub(url) and not (place := hub.HubPath.of(url)).path and not place.is_dataset:
@@ -214,14 +214,14 @@ def name_in_transformers(folder_url: str) -> dict[str, str]:
 
 def open_hub_model(url: str) -> "HubModel":
     """Return a model of the Hub at its present commit, ready to be downloaded; raises as ``HubModel``."""
-    from tokenmill.object_store.hub_download import HubModel
+    from tokenmill.storage.hub_download import HubModel
 
     return HubModel(storage.web_client_of(os.getpid()), url)
 
 
 def download_hub_file(url: str) -> str:
     """Return the path of a file of the Hub in its cache, which is filled first; raises as ``downloaded``."""
-    from tokenmill.object_store.hub_download import download_file
+    from tokenmill.storage.hub_download import download_file
 
     return download_file(url)
 

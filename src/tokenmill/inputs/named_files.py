@@ -3,7 +3,8 @@
 import shlex
 from pathlib import Path
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.finder import HOME
 from tokenmill.run_folder.jobs.hardware import Hardware
@@ -24,7 +25,7 @@ def find(what: str, name: str, folder: str) -> str:
     for parent in _folders(folder):
         if (parent / f"{name}.yaml").is_file():
             return str(parent / f"{name}.yaml")
-    error = config.unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
+    error = yaml_values.unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
     if what != "site" or error.fix:
         raise error
     fix = (
@@ -55,8 +56,8 @@ def load_hardware(name: str) -> Hardware:
     Raises:
         ConfigError: no such file, or a wrong key or value.
     """
-    values = config.load_yaml(find("hardware", name, "configs/hardware"))
-    hardware = config.build(Hardware, values.mapping, values.place)
+    values = yaml_values.load_yaml(find("hardware", name, "configs/hardware"))
+    hardware = yaml_values.build(Hardware, values.mapping, values.place)
     try:
         hardware.check()
     except ConfigError as error:

@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError, NetworkError, StorageError
 from tokenmill.inputs.other_runs import merge_command_of_run, results_of
 from tokenmill.listing.options import split_options

@@ -4,7 +4,7 @@ import os
 import re
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import InputError
 
 __all__: list[str] = []

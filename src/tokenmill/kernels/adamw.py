@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 

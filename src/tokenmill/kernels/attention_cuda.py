@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.backends import cuda
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads
 from tokenmill.kernels.libraries.flash_versions import choose_flash

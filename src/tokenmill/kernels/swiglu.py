@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import find_training_kernels, numba_kernels, read_rows, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton

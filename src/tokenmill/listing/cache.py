@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-from tokenmill.object_store import FileInfo
+from tokenmill.storage.names import FileInfo
 
 __all__ = ["cached_listings", "forget_listings", "listings"]
 

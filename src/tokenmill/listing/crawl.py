@@ -11,8 +11,10 @@ import re
 import zlib
 from urllib.parse import quote
 
-from tokenmill import paths, storage, values
+from tokenmill import storage
+from tokenmill.config import values
 from tokenmill.errors import FormatError, InputError, StorageError
+from tokenmill.storage import paths
 
 __all__ = ["SCHEME", "dump_paths_url", "is_on_public_server", "is_paths_file", "listed_urls", "on_set_mirror"]
 

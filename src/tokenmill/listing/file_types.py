@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from tokenmill import paths
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

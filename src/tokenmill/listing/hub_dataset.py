@@ -16,13 +16,15 @@ from typing import Any
 import yaml
 from fsspec.utils import glob_translate
 
-from tokenmill import paths, storage, values
+from tokenmill import storage
+from tokenmill.config import values
+from tokenmill.config.yaml_limits import check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.listing.input_files import short_names
 from tokenmill.listing.options import InputOptions
 from tokenmill.listing.split_names import SPLIT_WORDS, find_split
-from tokenmill.object_store.hub import HubPath, HubStore, fixed_folder, is_listed
-from tokenmill.yaml_limits import check_yaml_limits
+from tokenmill.storage import paths
+from tokenmill.storage.hub import HubPath, HubStore, fixed_folder, is_listed
 
 __all__ = ["hub_files", "splits_by_name"]
 

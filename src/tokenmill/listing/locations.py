@@ -13,15 +13,15 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tokenmill import paths, storage
+from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.listing import crawl, samples
 from tokenmill.listing.cache import listings
 from tokenmill.listing.input_files import InputFile, short_names
 from tokenmill.listing.options import InputOptions, split_options
 from tokenmill.listing.repositories import list_repositories
-from tokenmill.object_store.versions import version_until
-from tokenmill.storage import FileInfo
+from tokenmill.storage import FileInfo, paths
+from tokenmill.storage.versions import version_until
 
 __all__ = [
     "current_file",

@@ -8,7 +8,8 @@ import re
 from dataclasses import dataclass, fields
 from typing import Any
 
-from tokenmill import storage, values
+from tokenmill import storage
+from tokenmill.config import values
 from tokenmill.errors import ConfigError
 
 __all__ = ["InputOptions", "split_options"]

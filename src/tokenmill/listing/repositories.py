@@ -14,11 +14,11 @@ import zlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from tokenmill import paths, storage
-from tokenmill.deferred import lazy_pattern
+from tokenmill import storage
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import InputError
 from tokenmill.native import optional
-from tokenmill.storage import FileInfo
+from tokenmill.storage import FileInfo, paths
 
 __all__: list[str] = []
 

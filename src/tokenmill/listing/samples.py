@@ -10,9 +10,11 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from tokenmill import paths, storage, values
+from tokenmill import storage
+from tokenmill.config import values
 from tokenmill.errors import StorageError
 from tokenmill.native.folders import user_cache
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

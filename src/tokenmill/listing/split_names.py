@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 
-from tokenmill import paths
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

@@ -18,10 +18,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.mapping.calls import ChildSetup
-from tokenmill.object_store.names import PICKLES
-from tokenmill.values import added, check_range
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.errors import ItemError
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.environment import variables
+from tokenmill.base.environment import variables
 from tokenmill.errors import FormatError, ItemError
 from tokenmill.mapping.calls import current_run_url, list_stop_signals
 from tokenmill.mapping.live_output import LiveOutput

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Collection
 
 from tokenmill import storage
-from tokenmill.environment import variables
+from tokenmill.base.environment import variables
 from tokenmill.errors import ConfigError
 from tokenmill.mapping.command import WORD_MARK, ShellCommand
 from tokenmill.mapping.placeholders import CommandTemplate

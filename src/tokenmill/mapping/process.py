@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.executors.frozen.loader import PACKAGE_OPTION
 from tokenmill.mapping.calls import ChildSetup
 from tokenmill.mapping.records import ItemRecord, RecordKind, take_records

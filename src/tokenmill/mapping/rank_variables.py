@@ -6,7 +6,7 @@ import socket
 import time
 from typing import Any
 
-from tokenmill.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE, user_variable, variable
+from tokenmill.base.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE, user_variable, variable
 from tokenmill.errors import GangError, JobError
 from tokenmill.executors.gangs.roll_call import START_SECONDS, list_nodes_of_ranks, spans_nodes, stop_check
 from tokenmill.parallel.addresses import find_routes, list_addresses

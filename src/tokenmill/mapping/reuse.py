@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.errors import FormatError, InputError, TokenmillError
 from tokenmill.executors.control.trust import confirm_pickles
 from tokenmill.executors.frozen.pickles import DIGEST_BYTES, hash_bytes
@@ -84,7 +84,7 @@ def list_jobs(run_url: str, call: MapConfig, item_digests: bytes) -> list[MapJob
         with skip_if_damaged(folder.url):
             if folder.job.config.get("function_digest") != call.function_digest:
                 continue
-            values = config.build(MapConfig, folder.job.config, folder.url)
+            values = yaml_values.build(MapConfig, folder.job.config, folder.url)
             indices: Sequence[int] = range(call.num_items)
             if values.digest != call.digest:
                 places = places or {key: index for index, key in enumerate(list_keys(item_digests))}

@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.environment import variables
+from tokenmill.base.environment import variables
 from tokenmill.errors import ConfigError, GangError, InputError, JobError
 from tokenmill.executors.launch import is_queued
 from tokenmill.mapping.launchers import (

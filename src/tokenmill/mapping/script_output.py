@@ -5,8 +5,8 @@ import math
 import time
 
 from tokenmill import storage
-from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.storage.beneath import open_unless_link
 
 __all__: list[str] = []
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.mapping.signals import handling_signals
 
 __all__: list[str] = []

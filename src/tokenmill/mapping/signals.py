@@ -12,8 +12,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from tokenmill.environment import variable
-from tokenmill.system import is_main_thread
+from tokenmill.base.environment import variable
+from tokenmill.base.system import is_main_thread
 
 __all__: list[str] = []
 

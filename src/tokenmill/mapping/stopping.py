@@ -13,7 +13,7 @@ import math
 import signal
 import time
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.stop import find_process_stop
 from tokenmill.run_folder.jobs.job import Task

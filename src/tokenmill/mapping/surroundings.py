@@ -18,8 +18,8 @@ from tokenmill import storage
 from tokenmill.executors.frozen.packages import installed_versions
 from tokenmill.mapping.batches import FORMAT, MapConfig
 from tokenmill.mapping.command_context import NODE_VARIABLE
-from tokenmill.object_store.names import PICKLES
 from tokenmill.run_folder.secrets import secret_values
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

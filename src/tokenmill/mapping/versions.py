@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from tokenmill import storage
 from tokenmill.mapping.batches import FORMAT
-from tokenmill.object_store.names import PICKLES
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

@@ -5,8 +5,8 @@ import itertools
 import json
 from typing import Any
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
 
 __all__ = ["check_config", "check_quantisable"]
 

@@ -11,13 +11,13 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from tokenmill.differences import find_differences
+from tokenmill.config.differences import find_differences
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError
 from tokenmill.models.config_checks import WHOLE_OPTIONS
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.values import build, plain
 
 __all__ = [
     "REQUIRED_SIZES",

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, check_range
 
 __all__ = ["ExpertsConfig", "LatentConfig"]
 

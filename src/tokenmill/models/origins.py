@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.config_checks import check_quantisable
@@ -16,7 +17,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.kinds import TransformersModel
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.origins import Vocabulary, check_same, new_tokens_of, shards_at, tokenizer_at
-from tokenmill.values import build, plain
 
 __all__ = [
     "KnownModel",

@@ -16,7 +16,8 @@ from enum import StrEnum
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.gguf.file import GgufFile, parts_of
@@ -27,12 +28,11 @@ from tokenmill.models.huggingface.variants import decoder_config, has_encoders
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
-from tokenmill.object_store.git_lfs import refuse_pointer_file
-from tokenmill.object_store.model_files import choose_weights, read_weight_map
+from tokenmill.storage.git_lfs import refuse_pointer_file
+from tokenmill.storage.model_files import choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import plain
 
 __all__ = [
     "ModelSummary",

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal, cast
 
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError
 from tokenmill.models.config_checks import check_config
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
@@ -15,7 +16,6 @@ from tokenmill.models.layers.named import BASES, NamedLayer, find_layer
 from tokenmill.models.layers.protocol import Layer, Mixer, load_with_torch
 from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, TracedBlock, TransformersModel, WholeKind
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
-from tokenmill.values import added
 
 __all__ = ["TransformerConfig", "check_tensor_parallel"]
 

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import PurePath
 from typing import Any
 
-from tokenmill.checkpoint_index import MERGE_KEY, ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
+from tokenmill.checkpoint.index import MERGE_KEY, ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
 from tokenmill.errors import FormatError
 
 __all__: list[str] = []

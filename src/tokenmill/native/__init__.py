@@ -17,8 +17,8 @@ import importlib.util
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
+from tokenmill.base.internals import has_internal, warn_of_fallback
 from tokenmill.errors import MissingExtraError
-from tokenmill.internals import has_internal, warn_of_fallback
 from tokenmill.native.cache import KernelFiles
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.native.dependencies import note_options

@@ -25,9 +25,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tokenmill import system
-from tokenmill.child_python import python_command
-from tokenmill.environment import variable
+from tokenmill.base import system
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variable
 from tokenmill.errors import MissingExtraError
 from tokenmill.native import claims
 from tokenmill.native.cache import is_stored, list_files

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.native import claims
 
 __all__ = ["ForkingCache", "on_first_compile"]

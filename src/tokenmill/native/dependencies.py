@@ -18,7 +18,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from tokenmill.deferred import read_members
+from tokenmill.base.deferred import read_members
 from tokenmill.native.pending import PendingKernel
 
 __all__: list[str] = []
@@ -26,7 +26,7 @@ __all__: list[str] = []
 DIGEST_CHARS = 16
 _LIBRARIES = frozenset({"numba", "llvmlite", "numpy", "builtins"})
 """Their versions are in the name of a kernel's file, so their functions need only be named."""
-_IMPORTERS = ("tokenmill.internals", "tokenmill.native")
+_IMPORTERS = ("tokenmill.base.internals", "tokenmill.native")
 """Their functions hand out parts of libraries, or make kernels."""
 _SCALARS = (type(None), type(...), bool, int, float, complex, str, bytes, range, slice)
 _options: dict[Callable[..., Any], Mapping[str, Any]] = {}

@@ -19,8 +19,8 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill import system
-from tokenmill.environment import set_defaults, variable
+from tokenmill.base import system
+from tokenmill.base.environment import set_defaults, variable
 
 __all__ = [
     "PACKAGE",

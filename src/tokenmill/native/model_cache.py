@@ -25,11 +25,11 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill import system
-from tokenmill.environment import variable
+from tokenmill.base import system
+from tokenmill.base.environment import variable
+from tokenmill.base.quantities import parse_size
 from tokenmill.native.activity import report_activity
 from tokenmill.native.folders import PACKAGE, can_write, node_folder, user_cache
-from tokenmill.quantities import parse_size
 
 __all__: list[str] = []
 

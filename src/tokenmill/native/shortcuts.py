@@ -14,8 +14,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tokenmill.installer import install_hint
-from tokenmill.internals import has_internal, warn_of_fallback
+from tokenmill.base.installer import install_hint
+from tokenmill.base.internals import has_internal, warn_of_fallback
 from tokenmill.native import linking, lowering, operations
 from tokenmill.native.linking import Method
 

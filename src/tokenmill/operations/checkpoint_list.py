@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.html.units import moment, size
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.run_folder.history import SavedStep, TrainingHistory

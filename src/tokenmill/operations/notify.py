@@ -30,12 +30,12 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Mail
 from tokenmill.html.units import counted, duration, hours, moment, price, printable
-from tokenmill.object_store.retries import Backoff, read_retry_after
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.webhook import BusyError, RejectionError, UnconfirmedError, parse_url, post
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import webhook_secrets
+from tokenmill.storage.retries import Backoff, read_retry_after
 
 __all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.environment import use_variable, variable
+from tokenmill.base.environment import use_variable, variable
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import write_private

@@ -12,7 +12,7 @@ from typing import Any
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts, count_gpus
 from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, without_reserved
 from tokenmill.backends.slurm.policy.access import Charge, find_default_account, list_charges
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
 from tokenmill.html.units import counted
 from tokenmill.run_folder.jobs.job import Resources

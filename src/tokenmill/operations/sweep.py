@@ -13,7 +13,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import format_value
+from tokenmill.config.values import nearest
+from tokenmill.config.yaml_values import format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
@@ -22,7 +23,6 @@ from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs, folders_of, read_run
 from tokenmill.telemetry import Report
-from tokenmill.values import nearest
 
 __all__ = ["print_sweep", "summarise_sweep"]
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill import system
+from tokenmill.base import system
 
 __all__ = ["Address", "Route", "find_routes", "list_addresses", "own_host"]
 

@@ -22,10 +22,10 @@ from typing import Any
 import torch
 from torch import Tensor, distributed
 
-from tokenmill import system
+from tokenmill.base import system
+from tokenmill.base.internals import has_internal
 from tokenmill.errors import GangError
 from tokenmill.executors.gangs.ending import record_error
-from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.messages import decode_message, encode_message

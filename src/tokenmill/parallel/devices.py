@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import torch
 
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError
-from tokenmill.installer import install_hint
 
 __all__ = [
     "DTYPES",

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, NodeError
 from tokenmill.executors.gangs.gpu_health import count_own_gpus, read_driver_version
 from tokenmill.executors.gangs.roll_call import list_node_ranks, spans_nodes

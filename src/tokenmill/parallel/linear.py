@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 
 __all__ = [

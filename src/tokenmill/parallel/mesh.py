@@ -12,8 +12,8 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
 
 __all__ = ["Mesh"]
 

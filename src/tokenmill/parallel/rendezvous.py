@@ -6,7 +6,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.errors import GangError
 
 __all__: list[str] = []

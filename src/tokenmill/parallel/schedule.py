@@ -22,9 +22,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.parallel.parts import Chunk
-from tokenmill.values import check_range
 
 __all__ = [
     "FORWARD",

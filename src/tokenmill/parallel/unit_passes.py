@@ -20,8 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from tokenmill.base.internals import require_internal
 from tokenmill.errors import ConfigError
-from tokenmill.internals import require_internal
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import EMBEDDING, HEAD, ShardedWeights, units_of

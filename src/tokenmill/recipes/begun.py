@@ -15,8 +15,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
-from tokenmill.config import Override
+from tokenmill.checkpoint.index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inputs.finder import input_home
 from tokenmill.inputs.model_names import describe_commit

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tokenmill import config, values
-from tokenmill.config import Place
+from tokenmill.config import values, yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -106,9 +106,9 @@ def _with_suite(
     """Return a job with the named suite in its config, and its options; None if it does not evaluate."""
     job = draft.jobs[reader]
     place = draft.place.at("jobs", reader)
-    _, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
+    _, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
     given = job.get("config") or {}
-    built = config.build(cls, given, place.at("config"))
+    built = yaml_values.build(cls, given, place.at("config"))
     options = getattr(built, "evaluation", built)
     is_evaluation = isinstance(options, EvaluateConfig)
     is_nested = options is not built
@@ -144,7 +144,7 @@ def _with_suite(
     chosen = {"suite": suites[0], **({"as_chat": True} if SUITES[suites[0]].as_chat else {})}
     own = chosen | {key: value for key, value in _own(given, is_nested).items() if key != "suite"}
     changed = {**given, "evaluation": own} if is_nested else own
-    built = config.build(cls, changed, place.at("config"))
+    built = yaml_values.build(cls, changed, place.at("config"))
     return {**job, "config": changed}, getattr(built, "evaluation", built)
 
 

@@ -15,8 +15,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config, storage
-from tokenmill.config import Place
+from tokenmill import storage
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
@@ -100,7 +101,7 @@ class Benchmarking:
         self._options = options
         self._place = place
         if options.suite and options.suite not in SUITES:
-            error = config.unknown("suite", options.suite, SUITES, self._where("suite"))
+            error = yaml_values.unknown("suite", options.suite, SUITES, self._where("suite"))
             fix = f"it is a benchmark: {self._option('tasks', options.suite)}"
             raise _with_fix(error, fix) if options.suite in BENCHMARKS else error
         self._suite = SUITES.get(options.suite) or Suite(name="", asks={})
@@ -137,7 +138,9 @@ class Benchmarking:
         harness = list(self._suite.harness)
         for name in options.skip:
             if name not in (*own, *harness):
-                raise config.unknown("benchmark of the suite", name, [*own, *harness], self._where("skip"))
+                raise yaml_values.unknown(
+                    "benchmark of the suite", name, [*own, *harness], self._where("skip")
+                )
         own = [name for name in own if name not in options.skip]
         harness = [name for name in harness if name not in options.skip]
         for name in options.tasks:
@@ -192,7 +195,7 @@ class Benchmarking:
                 expected=f"a benchmark that `tokenmill evaluate tasks` lists, a file, {expected}",
                 fix=f"write a path as ./{name}"
                 if storage.exists(name)
-                else config.nearest(bare, {*known, *theirs}),
+                else yaml_values.nearest(bare, {*known, *theirs}),
             )
 
     def added_to(self, jobs: Jobs, inputs: Inputs, *, need_inputs: bool) -> tuple[Jobs, Inputs]:
@@ -205,7 +208,7 @@ class Benchmarking:
         """
         self._check_permission()
         if need_inputs:
-            values = config.build(EvaluateConfig, self._own_config(), self._where("tasks"))
+            values = yaml_values.build(EvaluateConfig, self._own_config(), self._where("tasks"))
             self._kinds = check_task_files(self._files, values, self._option, finds_calls=self._finds_calls)
         for name, model in self._options.models.items():
             if model.endpoint is not None:
@@ -530,7 +533,7 @@ class Benchmarking:
 
     def _tokens_needed(self, recipe: Recipe, name: str, tokenizer: Tokenizer) -> dict[str, int]:
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]
-        values = config.build(EvaluateConfig, job.config, job.name)
+        values = yaml_values.build(EvaluateConfig, job.config, job.name)
         items, shots, definitions = (
             [whole_file(one.url, num_bytes=one.num_bytes) for one in _files(recipe, job.inputs.get(key, ""))]
             for key in ("items", "shots", "tasks")

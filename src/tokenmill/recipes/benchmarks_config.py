@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
-from tokenmill.values import added, check_range
 
 __all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]
 

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import config, values
-from tokenmill.allowed_code import allow_imports
-from tokenmill.config import Place
+from tokenmill.config import values, yaml_values
+from tokenmill.config.allowed_code import allow_imports
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
@@ -79,9 +79,9 @@ def with_added_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     """
     checked = {}
     for job in recipe.jobs:
-        function, cls = config.load_entry(job.entry)
+        function, cls = yaml_values.load_entry(job.entry)
         place = draft.place.at("jobs", job.name)
-        built = config.build(cls, job.config, place)
+        built = yaml_values.build(cls, job.config, place)
         checked[job.name] = _CheckedJob(job=job, config=built, ports=ports_of(function, built), place=place)
     added = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_names(checked | added, recipe.inputs)
@@ -115,8 +115,8 @@ def build_job(name: str, mapping: JobValues, place: Place) -> Job:
     unwritten = {"name", "declared_kind", "branched_from"}
     for key in sorted(unwritten & mapping.keys()):
         known = {item.name for item in dataclasses.fields(Job)} - unwritten
-        raise config.unknown("key", key, known, place.at(key))
-    return config.build(Job, {**mapping, "name": name}, place)
+        raise yaml_values.unknown("key", key, known, place.at(key))
+    return yaml_values.build(Job, {**mapping, "name": name}, place)
 
 
 def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
@@ -126,12 +126,12 @@ def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
         ConfigError: an entry or a config does not fit the installed version.
     """
     place = Place(where, ("recipe",))
-    recipe = config.build(Recipe, values, place)
+    recipe = yaml_values.build(Recipe, values, place)
     jobs = []
     for job in recipe.jobs:
         allow_imports(job.allow_modules)
-        function, cls = config.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
-        built = config.build(cls, job.config, place.at("jobs", job.name, "config"))
+        function, cls = yaml_values.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
+        built = yaml_values.build(cls, job.config, place.at("jobs", job.name, "config"))
         kind = declare_kind(job.entry, job.config, ports_of(function, built))
         jobs.append(replace(job, declared_kind=kind))
     return replace(recipe, jobs=tuple(jobs))
@@ -148,8 +148,8 @@ def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
     for job in recipe.jobs:
         if job.name in finished:
             continue
-        function, cls = config.load_entry(job.entry)
-        ports = ports_of(function, config.build(cls, job.config, Place(job.name)))
+        function, cls = yaml_values.load_entry(job.entry)
+        ports = ports_of(function, yaml_values.build(cls, job.config, Place(job.name)))
         for package in ports.packages if ports else ():
             if importlib.util.find_spec(package) is None:
                 raise values.missing_package(package, f"jobs.{job.name}, {job.entry}")
@@ -158,10 +158,10 @@ def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
 def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     """Import a job's entry, build its config, and fill in all that the recipe leaves open."""
     job = build_job(name, written, place)
-    function, cls = config.load_entry(job.entry, str(place.at("entry")))
-    built = _with_pinned_defaults(config.build(cls, job.config, place.at("config")), job.config, job)
-    now = config.plain(built)
-    former = config.plain(built, former_defaults=True)
+    function, cls = yaml_values.load_entry(job.entry, str(place.at("entry")))
+    built = _with_pinned_defaults(yaml_values.build(cls, job.config, place.at("config")), job.config, job)
+    now = yaml_values.plain(built)
+    former = yaml_values.plain(built, former_defaults=True)
     job = replace(job, config=now, former_config={} if former == now else former)
     ports = ports_of(function, built)
     job = replace(job, declared_kind=declare_kind(job.entry, now, ports))
@@ -200,15 +200,15 @@ def _check_names(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, object]) 
             parent, _, port = reference.partition(".")
             at = place.at("inputs", key)
             if parent not in jobs and reference not in inputs:
-                raise config.unknown("job or input of the recipe", parent, [*jobs, *inputs], at)
+                raise yaml_values.unknown("job or input of the recipe", parent, [*jobs, *inputs], at)
             if parent in jobs and (parent_ports := jobs[parent].ports) is not None:
                 check_port(port, parent_ports.gives, at)
         for index, other in enumerate(job.after):
             if other not in jobs:
-                raise config.unknown("job", other, jobs, place.at("after", index))
+                raise yaml_values.unknown("job", other, jobs, place.at("after", index))
         for key, name in (("over", job.sharding.over), ("each", job.sharding.each)):
             if name and name not in job.inputs:
-                raise config.unknown("input", name, job.inputs, place.at("sharding", key))
+                raise yaml_values.unknown("input", name, job.inputs, place.at("sharding", key))
         if checked.ports is not None:
             names = [name for name in job.inputs if name != RESUME_INPUT or not job.kind.is_training]
             checked.ports.check_inputs(names, place)

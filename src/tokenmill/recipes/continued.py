@@ -4,9 +4,9 @@ import typing
 from collections.abc import Mapping
 from dataclasses import replace
 
+from tokenmill.config.values import load_entry
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.run_folder.jobs.ports import role_of_entry
-from tokenmill.values import load_entry
 
 __all__ = ["drop_unused_tokenizing", "move_partial_models"]
 

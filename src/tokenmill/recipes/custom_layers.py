@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.allowed_code import allow_imports, is_among
-from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
+from tokenmill.config.allowed_code import allow_imports, is_among
+from tokenmill.config.values import Place, check_value, wrong_value
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, role_of_entry
-from tokenmill.values import Place, check_value, wrong_value
 
 __all__ = ["check_stored_layers", "complete_custom_layers", "share_allowed_code"]
 

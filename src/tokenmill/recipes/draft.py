@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import Override, Place, parse_overrides
+from tokenmill.config.yaml_values import Override, Place, parse_overrides
 from tokenmill.inputs.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Recipe

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.sites.site import Site, build_site
 from tokenmill.inputs.finder import is_bare_name
@@ -63,7 +64,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
-from tokenmill.values import Place
 
 __all__ = [
     "PASSES",
@@ -136,7 +136,7 @@ def _add_benchmark_jobs(draft: RecipeDraft) -> RecipeDraft:
     if draft.benchmarks is None:
         return draft
     place = draft.place.at("benchmarks")
-    options = config.build(
+    options = yaml_values.build(
         BenchmarksConfig, resolve_job_references(draft.benchmarks, draft.jobs, place), place
     )
     if not options.suite and not options.tasks:
@@ -285,12 +285,12 @@ def load_recipe(
         MissingExtraError: an entry needs a package that is not installed.
     """
     return recipe_of_values(
-        config.load_yaml(find_recipe(path)), overrides, need_inputs=need_inputs, sweep=sweep
+        yaml_values.load_yaml(find_recipe(path)), overrides, need_inputs=need_inputs, sweep=sweep
     )
 
 
 def recipe_of_values(
-    values: config.Values,
+    values: yaml_values.Values,
     overrides: Sequence[str] = (),
     *,
     need_inputs: bool = True,
@@ -314,17 +314,17 @@ def recipe_of_values(
 
 def load_for_estimate(path: str, overrides: Sequence[str]) -> Recipe:
     """Return a recipe whose inputs need not exist; the models and runs among them are read, even remotely."""
-    values = config.load_yaml(find_recipe(path))
+    values = yaml_values.load_yaml(find_recipe(path))
     return recipe_of_values(values, overrides, need_inputs=False, is_for_estimate=True)
 
 
 def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
     """Return a recipe of whose inputs only the models and tokenizers that are given must exist."""
-    values = config.load_yaml(find_recipe(path))
+    values = yaml_values.load_yaml(find_recipe(path))
     _, unswept, others = read_section(values, expand_overrides(values, overrides))
     draft = read_draft(unswept, others, need_inputs=True)
     urls = [
-        config.Override.from_value(f"inputs.{name}", value)
+        yaml_values.Override.from_value(f"inputs.{name}", value)
         for name, value in resolve_hub_names(draft).inputs.items()
         if value != draft.inputs[name]
     ]
@@ -333,13 +333,15 @@ def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
 
 def load_edition(url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True) -> Recipe:
     """Return a recipe with the file and the defaults of an edition."""
-    values = config.load_yaml(file_of_edition(url, edition))
+    values = yaml_values.load_yaml(file_of_edition(url, edition))
     return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition)
 
 
-def select_understood(url: str, overrides: Sequence[config.Override], edition: int) -> list[config.Override]:
+def select_understood(
+    url: str, overrides: Sequence[yaml_values.Override], edition: int
+) -> list[yaml_values.Override]:
     """Return those overrides that an edition of a recipe accepts."""
-    known: list[config.Override] = []
+    known: list[yaml_values.Override] = []
     for override in overrides:
         with contextlib.suppress(ConfigError, InputError):
             load_edition(url, [*known, override], edition, need_inputs=False)
@@ -364,14 +366,14 @@ def _finish(draft: RecipeDraft) -> Recipe:
 
 
 def read_draft(
-    values: config.Values, overrides: Sequence[str], *, need_inputs: bool, edition: int | None = None
+    values: yaml_values.Values, overrides: Sequence[str], *, need_inputs: bool, edition: int | None = None
 ) -> RecipeDraft:
     """Return the draft of a recipe file, with its overrides and its references between jobs resolved."""
     written = values.mapping.get("inputs")
     optional = [name for name in written if written[name] == []] if isinstance(written, Mapping) else []
-    parsed = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_overrides(overrides)
     values, pending = apply_overrides(values, parsed)
-    file = config.build(_RecipeFile, values.mapping, values.place)
+    file = yaml_values.build(_RecipeFile, values.mapping, values.place)
     # From here on, errors and plans quote the inputs.
     hide_in_streams(build_redactor([file.inputs, file.jobs], {}, ()).text)
     if not file.jobs and not file.benchmarks:
@@ -379,7 +381,7 @@ def read_draft(
             "a recipe without jobs", where=values.place.source, expected="jobs: {name: {entry: ...}}"
         )
     read_options(values)
-    config.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
+    yaml_values.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
     return RecipeDraft(
         name=file.name,
         jobs=resolve_job_references(file.jobs, file.jobs, values.place.at("jobs")),
@@ -402,13 +404,13 @@ def read_draft(
 
 def full_overrides(
     path: str, overrides: Sequence[str], *, after: Sequence[str] = ()
-) -> list[config.Override]:
+) -> list[yaml_values.Override]:
     """Return the overrides of a recipe with their full keys; ``after`` has those of an earlier command.
 
     Raises:
         ConfigError: a short key fits no key of the recipe, or several.
     """
-    return expand_overrides(preview_overrides(config.load_yaml(find_recipe(path)), after), overrides)
+    return expand_overrides(preview_overrides(yaml_values.load_yaml(find_recipe(path)), after), overrides)
 
 
 def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
@@ -416,9 +418,9 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
 
     ``after`` has the overrides of an earlier command, whose values can be dropped too.
     """
-    values = preview_overrides(config.load_yaml(find_recipe(path)), after)
+    values = preview_overrides(yaml_values.load_yaml(find_recipe(path)), after)
     notes = []
-    parsed = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_overrides(overrides)
     expanded = expand_overrides(values, parsed)
     intended = list_presets(values)  # the recipe's author knows what these drop
     for given, full in zip(parsed, expanded, strict=True):
@@ -431,11 +433,13 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
 
 def describe_conflicts(path: str, overrides: Sequence[str]) -> list[str]:
     """Return ``describe_lost_values`` for a recipe, whose file is read only if a value is replaced."""
-    presets = list_presets(config.load_yaml(find_recipe(path))) if describe_lost_values(overrides) else ()
+    presets = (
+        list_presets(yaml_values.load_yaml(find_recipe(path))) if describe_lost_values(overrides) else ()
+    )
     return describe_lost_values(overrides, presets)
 
 
-def load_outline(values: config.Values) -> Recipe:
+def load_outline(values: yaml_values.Values) -> Recipe:
     """Return the graph of a recipe file as it is written. It cannot run: its configs are not built.
 
     Its inputs are the file's defaults; required and optional ones have no paths, and one that would replace
@@ -487,7 +491,7 @@ def find_recipe(name: str) -> str:
                 raise ConfigError(error.what, where=error.where, fix=fix) from None
         advice = error.fix
         if is_path(name):
-            near = config.nearest(Path(name).stem, list_recipes())
+            near = yaml_values.nearest(Path(name).stem, list_recipes())
             advice = f"{advice}, or {near}" if near else f"{advice};"
         fix = f"{advice} `tokenmill recipes` lists the shipped recipes".lstrip()
         raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix) from None
@@ -495,7 +499,7 @@ def find_recipe(name: str) -> str:
 
 def locate_site(name: str) -> Place:
     """Return the file of a site with the lines of its keys."""
-    return config.load_yaml(find("site", name, "slurm")).place
+    return yaml_values.load_yaml(find("site", name, "slurm")).place
 
 
 def load_site(name: str) -> Site:
@@ -505,7 +509,7 @@ def load_site(name: str) -> Site:
         ConfigError: no such site, or a wrong key or value.
     """
     url = find("site", name, "slurm")
-    values = config.load_yaml(url)
+    values = yaml_values.load_yaml(url)
     site = build_site({"name": Path(url).stem, **values.mapping}, values.place)
     if "max_tasks" in values.mapping and site.worker_limit is None:  # the file gives the default's value
         return replace(site, max_packed_workers=site.max_tasks)

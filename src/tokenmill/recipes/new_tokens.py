@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from tokenmill import config, storage
-from tokenmill.config import Place
+from tokenmill import storage
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
@@ -44,7 +45,7 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
         FormatError: it is no text.
     """
     place = draft.place.at("new_tokens")
-    section = config.build(NewTokensConfig, draft.new_tokens or {}, place)
+    section = yaml_values.build(NewTokensConfig, draft.new_tokens or {}, place)
     listed = []
     if path := section.tokens_path:  # a simulation needs no input, only the job that would read it
         listed = _read_tokens(path, place.at("tokens_path")) if draft.need_inputs else ["not-given"]
@@ -53,7 +54,7 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
         "special_tokens": list(section.special_tokens),
         "stop_tokens": list(section.stop_tokens),
     }
-    if not config.build(NewTokens, tokens, place).is_special:
+    if not yaml_values.build(NewTokens, tokens, place).is_special:
         fix = "--set 'new_tokens.tokens=[TOKEN, TOKEN]', or --set new_tokens.tokens_path=FILE"
         raise ConfigError("the section new_tokens names no token", where=str(place), fix=fix)
     if _JOB in draft.jobs:

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Override, parse_overrides
-from tokenmill.differences import flatten
+from tokenmill.config import yaml_values
+from tokenmill.config.differences import flatten
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_job_references
@@ -48,8 +48,8 @@ _WITHOUT_SECTION = {
 
 
 def apply_overrides(
-    values: config.Values, overrides: Sequence[str]
-) -> tuple[config.Values, tuple[Override, ...]]:
+    values: yaml_values.Values, overrides: Sequence[str]
+) -> tuple[yaml_values.Values, tuple[Override, ...]]:
     """Return a recipe file with overrides applied, and those that must wait for jobs which a pass adds.
 
     Raises:
@@ -59,7 +59,7 @@ def apply_overrides(
     pending = tuple(each for each in parsed if _may_name_added_job(each.path, values.mapping))
     now = [each for each in parsed if each not in pending]
     _check_overrides(values.mapping, now)
-    return config.override(values, now), pending
+    return yaml_values.override(values, now), pending
 
 
 def apply_pending_overrides(draft: RecipeDraft, later: Sequence[str] = ROBOTS_JOBS) -> RecipeDraft:
@@ -78,7 +78,7 @@ def apply_pending_overrides(draft: RecipeDraft, later: Sequence[str] = ROBOTS_JO
     # Added jobs share some of their mappings. Resolving copies them, so an override changes only one job.
     place = draft.place.at("jobs")
     jobs = resolve_job_references(draft.jobs, draft.jobs, place)
-    values = config.override(config.Values({"jobs": jobs}, draft.place), now)
+    values = yaml_values.override(yaml_values.Values({"jobs": jobs}, draft.place), now)
     jobs = values.mapping["jobs"]
     for name, job in jobs.items():
         if not isinstance(job, Mapping):
@@ -109,7 +109,7 @@ def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
-def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Path, Override]]:
+def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[yaml_values.Path, Override]]:
     """Yield the keys below a job that overrides set, each with its override."""
     for override in draft.overrides:
         for keys, _ in flatten(override.value, override.path):
@@ -118,11 +118,11 @@ def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config.Pa
                 yield path[2:], override
 
 
-def describe_side_effects(values: config.Values, text: str) -> list[str]:
+def describe_side_effects(values: yaml_values.Values, text: str) -> list[str]:
     """Return notes on what an override changes in a recipe file beyond the key that it names."""
     override = Override.parse(text)
     notes = []
-    if keys := config.dropped_keys(values, override):
+    if keys := yaml_values.dropped_keys(values, override):
         notes.append(
             f"--set {override.key}={{…}} drops the recipe's {', '.join(keys)}; to keep them: "
             f"{override.with_merge(True).option}"
@@ -134,7 +134,7 @@ def describe_side_effects(values: config.Values, text: str) -> list[str]:
     return notes
 
 
-def describe_unused_values(values: config.Values, overrides: Sequence[Override]) -> list[str]:
+def describe_unused_values(values: yaml_values.Values, overrides: Sequence[Override]) -> list[str]:
     """Return a note for each override that has no effect in a recipe file, to which all are applied."""
     written = dict(flatten(values.mapping, ()))
     benchmarks = values.mapping.get("benchmarks")
@@ -165,7 +165,7 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
     >>> describe_lost_values(["a.b=1", "a={c: 2}"])
     ['a.b is given twice: --set a={c: 2} replaces the value 1']
     """
-    given: dict[config.Path, tuple[Any, Override]] = {}
+    given: dict[yaml_values.Path, tuple[Any, Override]] = {}
     warnings = []
     for override in parse_overrides(overrides):
         new = {tuple(map(str, keys)): value for keys, value in flatten(override.value, override.path)}
@@ -174,7 +174,7 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
             old, earlier = given.pop(path)
             if (path in new and new[path] == old) or (earlier in presets and override not in presets):
                 continue
-            shown = config.format_value(old, override.origin)
+            shown = yaml_values.format_value(old, override.origin)
             warning = f"{'.'.join(path)} is given twice: {override.origin} replaces the value {shown}"
             if (
                 path[0] == "inputs"
@@ -189,7 +189,7 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
     return warnings
 
 
-def _find_aliases(mapping: Mapping[str, Any], path: config.Path) -> list[str]:
+def _find_aliases(mapping: Mapping[str, Any], path: yaml_values.Path) -> list[str]:
     """Return the other dotted keys under which a file has the very mapping that a path leads into."""
     target: Any = mapping
     for key in path:
@@ -200,14 +200,14 @@ def _find_aliases(mapping: Mapping[str, Any], path: config.Path) -> list[str]:
     return [".".join(keys) for keys in found if keys != path[: len(keys)]]
 
 
-def _containers(value: Any, path: config.Path) -> Iterator[tuple[config.Path, Any]]:
+def _containers(value: Any, path: yaml_values.Path) -> Iterator[tuple[yaml_values.Path, Any]]:
     """Yield a value and all below it, with their paths; lists are not entered."""
     yield path, value
     for key, inner in value.items() if isinstance(value, Mapping) else ():
         yield from _containers(inner, (*path, str(key)))
 
 
-def _may_name_added_job(path: config.Path, mapping: Mapping[str, Any]) -> bool:
+def _may_name_added_job(path: yaml_values.Path, mapping: Mapping[str, Any]) -> bool:
     is_unknown_job = path[0] == "jobs" and len(path) > 1 and path[1] not in (mapping.get("jobs") or ())
     return is_unknown_job and (
         "benchmarks" in mapping or str(path[1]).endswith(SAMPLER_JOB) or path[1] in ROBOTS_JOBS
@@ -223,7 +223,7 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) 
                 raise ConfigError("no language is given", where=override.origin, fix="--set language=de")
             continue
         if path[0] not in RECIPE_KEYS:
-            raise config.unknown("key", path[0], RECIPE_KEYS, override.origin)
+            raise yaml_values.unknown("key", path[0], RECIPE_KEYS, override.origin)
         if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
             fix = _WITHOUT_SECTION[path[0]]
             raise ConfigError(f"the recipe has no section {path[0]}", where=override.origin, fix=fix)
@@ -233,4 +233,4 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) 
             if (path[0], name) == ("inputs", RESUME_INPUT):  # any training may be given one
                 continue
             if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
-                raise config.unknown(path[0].removesuffix("s"), str(name), known, override.origin)
+                raise yaml_values.unknown(path[0].removesuffix("s"), str(name), known, override.origin)

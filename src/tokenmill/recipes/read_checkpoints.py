@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import has_index
-from tokenmill.config import Override
+from tokenmill.checkpoint.index import has_index
+from tokenmill.config.yaml_values import Override
 from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path
 from tokenmill.run_folder.history import TrainingHistory

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Place
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.finder import input_url
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
@@ -65,9 +65,9 @@ def resolve_job_references(value: Any, jobs: Jobs, place: Place, trail: tuple[st
     for depth, key in enumerate(path.split(".")):
         known = target if isinstance(target, Mapping) else {}
         if key not in known and has_fallback and depth:
-            return config.parse_value(fallback, str(place))
+            return yaml_values.parse_value(fallback, str(place))
         if key not in known:
-            raise config.unknown("key", key, known, f"{place}, {value}")
+            raise yaml_values.unknown("key", key, known, f"{place}, {value}")
         target = known[key]
     return resolve_job_references(target, jobs, place, (*trail, value))
 
@@ -98,7 +98,7 @@ def _with_paths(value: Any, inputs: Inputs, place: Place) -> Any:
             got=value,
         )
     if match[1] not in inputs:
-        raise config.unknown("input", match[1], inputs, place)
+        raise yaml_values.unknown("input", match[1], inputs, place)
     path = inputs[match[1]]
     if path in ((), ""):  # an optional input that is not given
         return ""

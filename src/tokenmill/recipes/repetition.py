@@ -11,7 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.finder import HOME, InputFinder, check_files
 from tokenmill.listing.locations import list_input
@@ -37,7 +38,7 @@ _log = logging.getLogger("tokenmill.driver")
 
 def load_repetition(
     run_url: str,
-    overrides: Sequence[config.Override],
+    overrides: Sequence[yaml_values.Override],
     reuse: Collection[str],
     write_outside: Collection[str] = (),
 ) -> Recipe:
@@ -77,8 +78,8 @@ def load_repetition(
         _log.warning("job %s is not repeated%s: %s", name, result, reason)
     recipe = _with_stored_results(recipe, {name: folders[name] for name in reasons})
     for job in recipe.jobs:
-        place = config.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
-        check_files(config.build(config.load_entry(job.entry)[1], job.config, place), place)
+        place = yaml_values.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
+        check_files(yaml_values.build(yaml_values.load_entry(job.entry)[1], job.config, place), place)
     _warn_of_other_sizes(recipe, folders)
     sweep = recorded_sweep(run)
     if sweep:
@@ -87,7 +88,7 @@ def load_repetition(
     return replace(recipe, budget=None, hardware=read_run_hardware(run_url), sweep=sweep, secrets=secrets)
 
 
-def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[str, list[str]]:
+def _read_places(recipe: Recipe, overrides: Sequence[yaml_values.Override]) -> dict[str, list[str]]:
     places = {}
     for override in overrides:
         name = override.path[-1]
@@ -101,7 +102,7 @@ def _read_places(recipe: Recipe, overrides: Sequence[config.Override]) -> dict[s
                 fix=f"for other values, begin a new run: tokenmill run RECIPE {override.option}",
             )
         if not recipe.inputs.get(name):
-            raise config.unknown(
+            raise yaml_values.unknown(
                 "input", name, [key for key, urls in recipe.inputs.items() if urls], override.origin
             )
         if name.startswith(STORED_PREFIX):
@@ -159,7 +160,7 @@ def _find_shipped_inputs(recipe: Recipe, run_url: str) -> dict[str, list[str]]:
 
 
 def _with_moved_inputs(recipe: Recipe, places: Mapping[str, list[str]]) -> Recipe:
-    finder = InputFinder(True, config.Place("--set"))
+    finder = InputFinder(True, yaml_values.Place("--set"))
     inputs = {name: finder.urls(name, paths) for name, paths in places.items()}
     # A config has the path of each input that it referred to as ${inputs.NAME}.
     moves = {recipe.inputs[name][0]: urls[0] for name, urls in inputs.items()}
@@ -195,7 +196,7 @@ def _choose_reused(
     complete = [name for name, folder in folders.items() if has_manifest(folder.url)]
     for name in asked:
         if name not in complete:
-            raise config.unknown("finished job", name, complete, "--reuse")
+            raise yaml_values.unknown("finished job", name, complete, "--reuse")
     missing = {name: url for name, urls in recipe.inputs.items() for url in urls if _is_missing(recipe, url)}
     reasons = {}
     for job in recipe.in_order():
@@ -220,14 +221,14 @@ def _hold_back_writers(
     """Return the jobs that would write outside the run unasked, each with the reason."""
     for name in allowed:
         if name not in folders:
-            raise config.unknown("job", name, list(folders), "--write-outside")
+            raise yaml_values.unknown("job", name, list(folders), "--write-outside")
     reasons: dict[str, str] = {}
     for job in reversed(recipe.in_order()):  # a reader that is held back itself needs no result
         if job.name in reused or job.name in allowed:
             continue
-        function, config_type = config.load_entry(job.entry)
-        place = config.Place(folders[job.name].url, ("config",))
-        declared = ports_of(function, config.build(config_type, job.config, place))
+        function, config_type = yaml_values.load_entry(job.entry)
+        place = yaml_values.Place(folders[job.name].url, ("config",))
+        declared = ports_of(function, yaml_values.build(config_type, job.config, place))
         if declared is None or not declared.writes_outside:
             continue
         option = f"--write-outside {shlex.quote(job.name)}"

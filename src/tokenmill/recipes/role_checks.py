@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.executors.planning.estimate import (
     Checker,
@@ -19,7 +20,6 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
-from tokenmill.values import unknown
 
 __all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]
 

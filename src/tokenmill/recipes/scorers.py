@@ -6,7 +6,7 @@ The job's config does not say whether its input is fastText or an encoder, which
 from collections.abc import Collection
 from dataclasses import replace
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import input_files
@@ -47,5 +47,5 @@ def _reads_fasttext(job: Job, recipe: Recipe, has_inputs: bool) -> bool:
 def _with_fasttext_workload(job: Job) -> Job:
     from tokenmill.data.trained.train_scorer import ScorerConfig, fasttext_workload  # deferred, as above
 
-    options = config.build(ScorerConfig, job.config, config.Place(job.name))
+    options = yaml_values.build(ScorerConfig, job.config, yaml_values.Place(job.name))
     return replace(job, workload=fasttext_workload(options))

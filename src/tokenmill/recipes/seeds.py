@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
 from tokenmill.inputs.finder import input_url
 from tokenmill.inputs.run_results import open_result

@@ -10,7 +10,8 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
@@ -38,7 +39,7 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     """
     run_url = storage.absolute(run_dir)
     url = find_recipe(path)
-    parsed = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_overrides(overrides)
     record = read_record(run_url)
     choices = record.choices or RunChoices()
     is_certain = True
@@ -63,7 +64,9 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
     return recipe, file_of_edition(url, choices.edition)
 
 
-def load_evaluation(values: config.Values, overrides: Sequence[config.Override], run_dir: str) -> Recipe:
+def load_evaluation(
+    values: yaml_values.Values, overrides: Sequence[yaml_values.Override], run_dir: str
+) -> Recipe:
     """Return the recipe of ``tokenmill evaluate``, which has no file, in the edition of its run folder."""
     run_url = storage.absolute(run_dir)
     choices = read_record(run_url).choices
@@ -88,11 +91,11 @@ def _report_earlier_edition(recipe: Recipe) -> None:
 
 
 def _load_with_choices(
-    url: str, overrides: Sequence[config.Override], run_url: str, choices: RunChoices
+    url: str, overrides: Sequence[yaml_values.Override], run_url: str, choices: RunChoices
 ) -> Recipe:
     pinned = pin_read_checkpoints(overrides, run_url)
 
-    def load(*more: config.Override) -> Recipe:
+    def load(*more: yaml_values.Override) -> Recipe:
         recipe = pinned.restore(load_edition(url, [*pinned.overrides, *more], choices.edition))
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
@@ -105,7 +108,7 @@ def _load_with_choices(
             _refuse_later_overrides(url, overrides, run_url, choices.edition)
         raise
     if choices.without_robots and FOUND_INPUT in recipe.inputs:
-        without = load(config.Override.from_value("inputs.robots_txt", "none"))
+        without = load(yaml_values.Override.from_value("inputs.robots_txt", "none"))
         # An extraction that begins anew anyway gets the records.
         if any(node.folder_name in choices.without_robots for node in lay_out(without, run_url).values()):
             recipe = without
@@ -130,7 +133,7 @@ def _refuse_own_result(recipe: Recipe, run_url: str) -> None:
 
 
 def _refuse_later_overrides(
-    url: str, overrides: Sequence[config.Override], run_url: str, edition: int
+    url: str, overrides: Sequence[yaml_values.Override], run_url: str, edition: int
 ) -> None:
     """Refuse the overrides that today's edition understands, and the run's does not."""
     known = select_understood(url, overrides, edition)

@@ -9,10 +9,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.evidence.earlier import recover_device
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.beneath import open_unless_link
 
 __all__: list[str] = []
 

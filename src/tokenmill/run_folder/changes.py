@@ -17,11 +17,11 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.locations import list_input, needs_pin, read_pin
 from tokenmill.listing.repositories import commit_of
-from tokenmill.object_store.versions import size_of
 from tokenmill.run_folder.graph import Node, content_key
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.storage.versions import size_of
 
 __all__ = [
     "changed_inputs",

@@ -11,7 +11,6 @@ from typing import Any
 import tokenmill
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, IdentityError, TokenmillError
-from tokenmill.object_store.names import PICKLES, RECORD_JSON, RUN_JSON
 from tokenmill.run_folder.files.paths import (
     find_run,
     is_job,
@@ -35,6 +34,7 @@ from tokenmill.run_folder.reading import (
 from tokenmill.run_folder.record.fields import EarlierJob
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_input_urls
+from tokenmill.storage.names import PICKLES, RECORD_JSON, RUN_JSON
 
 __all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
 

@@ -20,7 +20,7 @@ from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import (
+from tokenmill.checkpoint.index import (
     INDEX_NAME,
     State,
     has_index,
@@ -29,7 +29,7 @@ from tokenmill.checkpoint_index import (
     state_of,
     step_folder,
 )
-from tokenmill.differences import find_differences
+from tokenmill.config.differences import find_differences
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.files.paths import has_manifest, is_job, locate_branch_point

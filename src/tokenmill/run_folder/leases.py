@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill.base.system import machine_id, peak_rss_bytes, start_time
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.system import machine_id, peak_rss_bytes, start_time
 
 __all__ = [
     "HEARTBEATS_PER_LEASE",

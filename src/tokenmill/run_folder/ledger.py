@@ -50,7 +50,6 @@ from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError, VersionError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import files_of_paths
-from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 from tokenmill.run_folder.evidence.failures import final_failure
 from tokenmill.run_folder.evidence.records import (
     UNKNOWN_LAUNCH,
@@ -99,6 +98,7 @@ from tokenmill.run_folder.quota.attempts import AttemptFiles
 from tokenmill.run_folder.quota.folding import Folding, folded_heartbeats, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
 

@@ -18,11 +18,11 @@ from tokenmill.errors import ConfigError, FormatError, InputChangedError, InputE
 from tokenmill.listing import crawl
 from tokenmill.listing import locations as listing
 from tokenmill.listing.cache import forget_listings
-from tokenmill.object_store.versions import size_of, version_until
 from tokenmill.run_folder.changes import KEPT_WORK, describe_changes, is_fresh
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage import FileInfo
+from tokenmill.storage.versions import size_of, version_until
 
 __all__ = ["pin_inputs"]
 

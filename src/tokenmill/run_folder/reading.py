@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, DivergenceError, InputError, TokenmillError
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.layout import locate_job
 from tokenmill.run_folder.files.paths import (
@@ -39,7 +39,7 @@ from tokenmill.run_folder.leases import is_running, machine_id
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.published import is_published_by
 from tokenmill.run_folder.record.stored import read_record
-from tokenmill.values import unknown
+from tokenmill.storage.names import RUN_JSON
 
 __all__ = [
     "DRIVER_SILENCE_SECONDS",

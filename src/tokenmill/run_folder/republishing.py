@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.marks import mark_url, refuse_released, released_ports
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.graph import Node
@@ -15,6 +14,7 @@ from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.published import STATE, list_samples, read_digests, read_state
 from tokenmill.run_folder.reading import has_published, read_first_paths
 from tokenmill.run_folder.removals import read_records
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__: list[str] = []
 

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.layout import PER_GROUP
 from tokenmill.run_folder.files.marks import (
     FOLDER,
@@ -30,6 +29,7 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.removals import release_stale_tables
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__ = ["jobs_to_do", "needed_again", "restore_released"]
 

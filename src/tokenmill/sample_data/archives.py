@@ -8,7 +8,7 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tokenmill.config import build, load_yaml
+from tokenmill.config.yaml_values import build, load_yaml
 from tokenmill.data.trained.package_index import Archive, download, obtain_archive
 from tokenmill.inputs.finder import HOME
 from tokenmill.listing.samples import locate_cache

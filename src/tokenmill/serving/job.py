@@ -12,12 +12,12 @@ from collections import deque
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import EndpointError
 from tokenmill.executors.machine_gpus import were_gpus_given
-from tokenmill.object_store.network.transport import probe_status
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.storage.network.transport import probe_status
 
 __all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tokenmill
-from tokenmill.config import plain
+from tokenmill.config.yaml_values import plain
 from tokenmill.html import page, svg, units
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.operations.report_sections.parts import tiles

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
-from tokenmill.values import check_range
 
 __all__ = ["Compare", "Durations", "Faults", "JobWorkload", "Machines", "Scenario"]
 

@@ -27,7 +27,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill import storage, values
+from tokenmill import storage
+from tokenmill.config import values
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.tokens.files import load_tokenizer, plain_name

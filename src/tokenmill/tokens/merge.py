@@ -26,7 +26,9 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from tokenmill import storage, values
+from tokenmill import storage
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -34,7 +36,6 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.provenance import MergedChunk, ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard, open_shards
 from tokenmill.tokens.shuffling import key_of, permutation
-from tokenmill.values import check_range
 
 __all__ = ["ShardMergeConfig", "run", "run_chunks", "run_order"]
 

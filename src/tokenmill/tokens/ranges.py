@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import StorageError
-from tokenmill.object_store.names import FileRange
+from tokenmill.storage.names import FileRange
 
 __all__ = ["MAX_CACHED_BYTES", "MAX_MAPS", "NUM_READERS", "RangedFile", "map_reads", "open_ranges"]
 

@@ -31,7 +31,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.object_store.names import FileRange
+from tokenmill.storage.names import FileRange
 from tokenmill.tokens.foreign import SHARD_MAGIC, Declaration, IdLayout, is_foreign, read_array, split_input
 from tokenmill.tokens.foreign_ids import ForeignIds
 from tokenmill.tokens.provenance import OriginTable, ProvenanceWriter, read_tables

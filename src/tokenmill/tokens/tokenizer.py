@@ -20,17 +20,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.base.internals import require_internal
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.internals import require_internal
 from tokenmill.native.memory import release_freed_memory
-from tokenmill.object_store.git_lfs import refuse_pointer
+from tokenmill.storage.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe, strip_ascii
 from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
-from tokenmill.values import check_range
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
 

@@ -9,10 +9,10 @@ from types import MappingProxyType
 
 import torch
 
-from tokenmill import system
-from tokenmill.environment import ALLOCATOR_VARIABLES, variable
+from tokenmill.base import system
+from tokenmill.base.environment import ALLOCATOR_VARIABLES, variable
+from tokenmill.base.internals import has_internal
 from tokenmill.errors import ConfigError
-from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import in_plain_mode
 from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import takes_gpu_paths, threads

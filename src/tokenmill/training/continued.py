@@ -15,7 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -44,7 +45,6 @@ from tokenmill.training.samples.skipping import SKIP_OPTIONS
 from tokenmill.training.schedules.batch import parse_tokens
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
-from tokenmill.values import added, check_range
 
 __all__ = ["ContinuedConfig", "run"]
 

@@ -21,8 +21,8 @@ from typing import Any
 
 import torch
 
-from tokenmill import system
-from tokenmill.environment import (
+from tokenmill.base import system
+from tokenmill.base.environment import (
     LOOPBACK_SOCKETS,
     NETWORK_INTERFACE,
     set_defaults,

@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.trainer_config import INITIAL_OUTPUT, TrainerConfig
@@ -13,9 +14,9 @@ __all__: list[str] = []
 
 def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping[str, Any]]) -> None:
     """Make the last checkpoint, the permanent ones and the logged steps the job's outputs."""
-    adopt_checkpoint(task, checkpoint.step_folder(task.progress_url, config.num_steps), "checkpoint")
+    adopt_checkpoint(task, tensor_files.step_folder(task.progress_url, config.num_steps), "checkpoint")
     if every := config.keep_checkpoints_every_steps:
-        steps = checkpoint.list_steps(task.progress_url)
+        steps = tensor_files.list_steps(task.progress_url)
         adopt_kept(
             task, task.progress_url, [each for each in steps if each % every == 0 or each == config.num_steps]
         )

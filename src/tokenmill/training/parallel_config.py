@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.models.transformer_config import TransformerConfig, check_tensor_parallel
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
-from tokenmill.values import added, changed, check_range
 
 __all__ = ["ParallelConfig", "Recompute", "ShardingKind", "check"]
 

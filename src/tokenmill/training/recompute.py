@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils import checkpoint as recomputation
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Experts

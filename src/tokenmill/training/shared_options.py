@@ -6,12 +6,12 @@ A subclass repeats an option only for another default, since defaults are part o
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from tokenmill.checkpoint_index import NUM_KEPT_CHECKPOINTS
+from tokenmill.checkpoint.index import NUM_KEPT_CHECKPOINTS
+from tokenmill.config.values import added, changed, check_range, plain
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.option_effects import execution, fixed, learning, list_execution_options, measurement
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.values import added, changed, check_range, plain
 
 __all__: list[str] = []
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Literal
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
@@ -16,7 +17,6 @@ from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.training.shared_options import LoopOptions
-from tokenmill.values import added, check_range
 
 __all__ = [
     "BIGRAM_ROWS",

@@ -5,13 +5,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint import State
+from tokenmill.checkpoint.tensor_files import State
+from tokenmill.config.values import plain
 from tokenmill.errors import InputError
 from tokenmill.models.continued import changed_model
 from tokenmill.models.presets import preset
-from tokenmill.object_store.names import FileRange
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.storage.names import FileRange
 from tokenmill.tokens.block_packing import is_large
 from tokenmill.tokens.ranges import NUM_READERS
 from tokenmill.tokens.shards import TokenSource, check_tokenizer, read_footers
@@ -34,7 +35,6 @@ from tokenmill.training.samples.positions import (
 from tokenmill.training.schedules.mixture import mixture_stages
 from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
 
 __all__ = ["TrainingData", "gather_footers", "shared_shards"]
 

@@ -14,14 +14,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from tokenmill.config.values import plain
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
-from tokenmill.object_store.names import FileRange
 from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
+from tokenmill.storage.names import FileRange
 from tokenmill.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
 from tokenmill.training.checkpointing.weight_outputs import publish_ema
@@ -49,7 +50,6 @@ from tokenmill.training.tracking.tracked_job import track_job
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData, gather_footers, open_data, shared_shards
 from tokenmill.training.training_state import TrainingState
-from tokenmill.values import plain
 
 __all__ = ["Opener", "train"]
 

@@ -13,9 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import checkpoint
-from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.differences import find_differences
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.config.differences import find_differences
+from tokenmill.config.values import plain
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.starts import TrainingStart, record_start
@@ -51,7 +52,6 @@ from tokenmill.training.samples.positions import ORDER_OPTIONS
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
-from tokenmill.values import plain
 
 __all__: list[str] = []
 
@@ -118,7 +118,7 @@ class TrainingState:
         successor = self._find(find_successor)
         if successor is None:
             return self._restore()
-        return self._continue(checkpoint.open_folder(successor.url), successor.lineage)
+        return self._continue(tensor_files.open_folder(successor.url), successor.lineage)
 
     def _find(self, find: Callable[[Task, RunIdentity], PreviousRun | None]) -> PreviousRun | None:
         """Let rank 0 search for another training of this run folder, and return its result on all ranks."""
@@ -161,14 +161,14 @@ class TrainingState:
         if self._config.keep_initial:
             self._keep_initial(pieces)
         if continued:
-            return self._continue(checkpoint.open_folder(continued.url), continued.lineage)
+            return self._continue(tensor_files.open_folder(continued.url), continued.lineage)
         if resumed:
             return self._continue(resumed, self._list_ancestors(resumed.state))
         if not pieces:
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
             return self._record_start(0, "")
-        opened = checkpoint.open_pieces(pieces)
+        opened = tensor_files.open_pieces(pieces)
         if previous is not None:
             self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
         held = self._learner.held()
@@ -191,7 +191,7 @@ class TrainingState:
     def _keep_initial(self, pieces: Sequence[Piece]) -> None:
         """Write the weights of the input ``checkpoint``, or else those that the model has been given."""
         if pieces:
-            load_weights(checkpoint.open_pieces(pieces), self._learner.held())
+            load_weights(tensor_files.open_pieces(pieces), self._learner.held())
         write_initial(self._task, self._learner, self.identity)
 
     def _record_start(self, step: int, url: str) -> int:
@@ -244,7 +244,7 @@ class TrainingState:
         if changed & ORDER_OPTIONS:
             self._data.branch(state, self._learner.next_sample(step))
         self._log_continuation(before, step)
-        return self._record_start(step, opened.url.removesuffix(f"/{checkpoint.INDEX_NAME}"))
+        return self._record_start(step, opened.url.removesuffix(f"/{tensor_files.INDEX_NAME}"))
 
     def _log_continuation(self, before: Mapping[str, Any], step: int) -> None:
         config = self._config

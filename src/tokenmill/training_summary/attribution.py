@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from tokenmill.config.values import plain
 from tokenmill.errors import FormatError, InputError
 from tokenmill.operations.passes.steps import StepItem, StepRunner
 from tokenmill.run_folder.ledger import JobFolder
@@ -21,7 +22,6 @@ from tokenmill.tokens.shards import TokenShard, list_origin_tables
 from tokenmill.training_summary import steps
 from tokenmill.training_summary.datasets import DatasetFinder, DocumentFile, SourceDataset, list_tokenizations
 from tokenmill.training_summary.tally import ContentTally, DocumentTraits
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from tokenmill.config.values import build
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.publishing.history import PastJob, read_result_history
 from tokenmill.run_folder.files.paths import parse_job_path
@@ -14,7 +15,6 @@ from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training_summary.lineage import list_writers, name_lost_results, name_model, name_served_model
 from tokenmill.training_summary.routes import InputRoute, list_given_routes, list_routes
-from tokenmill.values import build
 
 __all__: list[str] = []
 

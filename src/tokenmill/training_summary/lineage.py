@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.files.paths import has_manifest, is_job, split_job_url

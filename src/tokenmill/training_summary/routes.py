@@ -9,13 +9,15 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from tokenmill import config, paths, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.data.publishing.history import find_documents_input, name_paths
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 
@@ -110,7 +112,7 @@ def _list_paths_before_earlier(folder: JobFolder, name: str) -> list[str]:
     if not storage.exists(url) or not read_run(folder.run_url)["recipe"]["inputs"].get("earlier"):
         return []
     command = storage.read_json(url)
-    values = {each.key: each.value for each in config.parse_overrides(command["overrides"])}
+    values = {each.key: each.value for each in yaml_values.parse_overrides(command["overrides"])}
     typed = values.get(f"inputs.{folder.job.inputs[name]}") or []
     return [
         each if "://" in each or each.startswith("/") else storage.join(command["working_dir"], each)

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.config.values import build
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.removal.record import ShardCut
 from tokenmill.data.stats.groups import domain_of
@@ -35,7 +36,6 @@ from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.streams import ShardWindows
 from tokenmill.training_summary.metadata import hash_names, sum_by_traits
 from tokenmill.training_summary.samples import SourceReading, count_by_document
-from tokenmill.values import build
 
 __all__: list[str] = []
 

@@ -13,9 +13,10 @@ from fastapi import FastAPI, Request
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.responses import PlainTextResponse, Response
 
+from tokenmill.config.values import missing_package
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.html.stylesheet import STYLE
-from tokenmill.object_store.confinement import OutsideError
+from tokenmill.storage.confinement import OutsideError
 from tokenmill.ui.access import Admission
 from tokenmill.ui.catalog import RunCatalog
 from tokenmill.ui.charts import ChartSource
@@ -24,7 +25,6 @@ from tokenmill.ui.query import Query
 from tokenmill.ui.trainings import choose_trainings
 from tokenmill.ui.views.frame import render_view
 from tokenmill.ui.views.samples import render_samples
-from tokenmill.values import missing_package
 
 __all__: list[str] = []
 

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, DiskUse, measure_folders
 from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
@@ -11,7 +12,6 @@ from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 from tokenmill.ui.open_run import OpenRun
 from tokenmill.ui.query import Query
 from tokenmill.ui.run_facts import RunFacts, read_facts
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

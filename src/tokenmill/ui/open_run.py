@@ -7,7 +7,6 @@ from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.api.placement import redactor_of
-from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.cost import is_large_gang
 from tokenmill.operations.report import close_dead_attempts, collect
 from tokenmill.operations.runs.listing import RunSummary, RunWatch
@@ -16,6 +15,7 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, read_run
+from tokenmill.storage.confinement import check_url
 from tokenmill.ui.caching import Polled, RecentResults, poll_seconds
 
 __all__: list[str] = []

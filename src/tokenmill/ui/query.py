@@ -4,8 +4,8 @@ import math
 from collections.abc import Collection, Iterable
 from urllib.parse import urlencode
 
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

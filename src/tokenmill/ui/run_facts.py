@@ -13,11 +13,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.evaluation_results import read_result
 from tokenmill.api.placement import redactor_of
-from tokenmill.checkpoint_index import INDEX_NAME, read_index
-from tokenmill.differences import flatten, join_keys
+from tokenmill.checkpoint.index import INDEX_NAME, read_index
+from tokenmill.config.differences import flatten, join_keys
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, primary_score
-from tokenmill.object_store.confinement import check_url
 from tokenmill.operations.curves.curve_files import read_last_value
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import find_run
@@ -25,6 +24,7 @@ from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
+from tokenmill.storage.confinement import check_url
 from tokenmill.ui.score_labels import format_value, is_share, name_models
 from tokenmill.ui.verdicts import read_verdict
 

@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.config.values import check_range
 from tokenmill.operations.curves.downsampling import choose_points, moving_average
 from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.labels import HELDOUT_PREFIX
 from tokenmill.ui.query import Query
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import uvicorn
 
 from tokenmill.errors import ConfigError
-from tokenmill.object_store.confinement import confined_to
+from tokenmill.storage.confinement import confined_to
 from tokenmill.ui.app import make_app
 
 __all__ = ["serve_runs"]

@@ -25,7 +25,6 @@ from tools.lib.alignment_jobs import (
     task_of,
 )
 
-from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer
 from tokenmill.alignment.reinforcement import rollouts
 from tokenmill.alignment.reinforcement.calculator import calculate
@@ -33,6 +32,7 @@ from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, sc
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode
 from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import TaskStopped
@@ -297,7 +297,7 @@ def test_a_training_learns_from_sampled_tokens_and_resumes(small, tmp_path, loss
     with pytest.raises(TaskStopped):
         run_task("on_policy", config, replace(task_of(tmp_path / "a", small["caller"]), stop_requested=stops))
     resumed, whole = (run_job("on_policy", config, tmp_path / name, **small["caller"]) for name in "ab")
-    weights = [checkpoint.open_pieces(each["checkpoint"]).tensors() for each in (resumed, whole)]
+    weights = [tensor_files.open_pieces(each["checkpoint"]).tensors() for each in (resumed, whole)]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
     records = metrics_of(whole)
     assert max(each["log_ratio"] for each in records) < 1e-4  # sampling and learning read the same ids

@@ -18,7 +18,6 @@ import torch
 from tools.lib.alignment_jobs import CALL, run_job, write_model, write_rows
 
 import tokenmill
-from tokenmill import config
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.diagnosis import check_groups
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
@@ -26,6 +25,7 @@ from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.mixture import openenv_adapter
 from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import DatasetProcess
 from tokenmill.alignment.verdict.scores import number_questions
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.executors.frozen.modules import _dotted_names
 from tokenmill.parallel.collectives import alone
@@ -40,7 +40,9 @@ ECHO = {"kind": "verifiers", "taskset": "echo-taskset"}
 
 
 def build(*members, **options):
-    return config.build(EnvironmentConfig, {"mixture": list(members), **options}, config.Place("environment"))
+    return yaml_values.build(
+        EnvironmentConfig, {"mixture": list(members), **options}, yaml_values.Place("environment")
+    )
 
 
 @pytest.fixture

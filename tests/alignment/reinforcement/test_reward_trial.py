@@ -20,10 +20,10 @@ from tools.lib.alignment_jobs import (
 )
 
 import tokenmill
-from tokenmill import checkpoint
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.rewards import CheckerReward
 from tokenmill.alignment.reinforcement.teacher import score_by_teacher
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 
@@ -130,15 +130,15 @@ def test_a_teacher_needs_the_same_ids_and_not_the_same_file(small, tmp_path, is_
 
 
 def test_a_student_may_have_more_padding_than_its_teacher(small, tmp_path):
-    source = checkpoint.open_pieces(small["prompts"]["checkpoint"])
+    source = tensor_files.open_pieces(small["prompts"]["checkpoint"])
     size = source.state.model["vocab_size"]
     boxes = {}
     for name, values in source.tensors().items():
         padded = torch.cat([values, values]) if len(values) == size else values
-        boxes[name if name.startswith("model.") else f"model.{name}"] = checkpoint.Box.whole(padded)
+        boxes[name if name.startswith("model.") else f"model.{name}"] = tensor_files.Box.whole(padded)
     url = str(tmp_path / "student")
     state = replace(source.state, model={**source.state.model, "vocab_size": 2 * size})
-    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     module, kind, config = METHODS["distill"]
     inputs = small[kind] | {"checkpoint": files(tmp_path / "student")}
     [record] = metrics_of(run_job(module, config | SHORT | {"num_steps": 1}, tmp_path / "job", **inputs))

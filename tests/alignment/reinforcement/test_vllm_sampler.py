@@ -22,12 +22,13 @@ from tools.lib.vllm_policies import write_policy
 from tools.lib.vllm_stand_in import COMMAND
 from typer.testing import CliRunner
 
-from tokenmill import recipes, system
+from tokenmill import recipes
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement import rollouts, vllm_sampler
 from tokenmill.alignment.reinforcement.experience import Experience, correct_mismatch, policy_loss
 from tokenmill.alignment.reinforcement.on_policy import OnPolicy
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
+from tokenmill.base import system
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.control.preparation import prepare_run

@@ -10,7 +10,7 @@ import torch
 from resumed_runs import open_last_state, tokenmill
 from safetensors.torch import load_file
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.resolving import resolve_model
 
 pytestmark = pytest.mark.not_quick
@@ -42,7 +42,7 @@ def project(stopped, tmp_path, monkeypatch):
 
 
 def step_of(name):
-    return checkpoint.open_folder(resolve_model(name).url).state.step
+    return tensor_files.open_folder(resolve_model(name).url).state.step
 
 
 def test_a_name_with_a_step_is_that_checkpoint_unless_it_is_a_path():
@@ -73,8 +73,8 @@ def test_a_checkpoint_stays_while_it_is_read():
     url = resolve_model("run").url
     tokenmill("resume run")
     tokenmill("gc run")
-    assert checkpoint.open_folder(url).state.step == 10
-    assert checkpoint.list_steps(url.rpartition("/")[0])[:3] == [4, 8, 10]
+    assert tensor_files.open_folder(url).state.step == 10
+    assert tensor_files.list_steps(url.rpartition("/")[0])[:3] == [4, 8, 10]
 
 
 def test_a_continued_training_inherits_the_seed():

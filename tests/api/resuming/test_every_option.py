@@ -23,7 +23,7 @@ from resumed_runs import (
 )
 from tools.lib.alignment_jobs import LADDER, VOWELS
 
-from tokenmill import values
+from tokenmill.config import values
 from tokenmill.models.presets import preset
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.option_effects import find_effect

@@ -17,7 +17,7 @@ from resumed_runs import (
     write_recipe,
 )
 
-from tokenmill.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.checkpoint.index import SCHEDULE_COUNTER
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.run_folder.holds import release_command_holds
 from tokenmill.run_folder.reading import folders_of

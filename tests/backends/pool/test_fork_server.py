@@ -10,11 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from tokenmill import system
 from tokenmill.backends.pool import fork_server, preload
 from tokenmill.backends.pool.preload import choose_family
 from tokenmill.backends.processes import ProcessesExecutor
-from tokenmill.child_python import python_command
+from tokenmill.base import system
+from tokenmill.base.child_python import python_command
 from tokenmill.data import preloading
 from tokenmill.data.words.characters import character_tables
 from tokenmill.executors.control.driver import run_recipe

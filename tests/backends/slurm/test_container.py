@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import yaml
 
-from tokenmill import config
 from tokenmill.backends.slurm.controller import Controller, controller_script
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import worker
 from tokenmill.executors.control.driver import run_recipe
@@ -253,12 +253,12 @@ def test_other_forms_name_the_same_container(
     monkeypatch.setattr("tokenmill.backends.slurm.executor.warn_once", said.append)
     if values.keys() == {"python"}:
         with pytest.raises(ConfigError, match="container") as caught:
-            config.build(Site, {"name": "s", **values}, "s.yaml")
+            yaml_values.build(Site, {"name": "s", **values}, "s.yaml")
         said.append(caught.value.fix)
     else:  # a site of an earlier release keeps working
-        SlurmExecutor(config.build(Site, {"name": "s", **values}, "s.yaml"))
+        SlurmExecutor(yaml_values.build(Site, {"name": "s", **values}, "s.yaml"))
     typed = yaml.safe_load(said[0].splitlines()[-1])
-    assert config.build(Site, {"name": "s", **typed}, "s.yaml").container == expected
+    assert yaml_values.build(Site, {"name": "s", **typed}, "s.yaml").container == expected
 
 
 def test_a_python_with_spaces_in_its_path_is_no_container() -> None:
@@ -282,7 +282,7 @@ def test_a_python_with_spaces_in_its_path_is_no_container() -> None:
 def test_bad_options_are_named(values: dict[str, Any], message: str) -> None:
     container = {"runtime": "pyxis", "image": "/a.sqsh"} | values
     with pytest.raises(ConfigError, match=message):
-        config.build(Site, {"name": "s", "container": container}, "s.yaml")
+        yaml_values.build(Site, {"name": "s", "container": container}, "s.yaml")
 
 
 def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[str]"]:

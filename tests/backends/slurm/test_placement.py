@@ -21,6 +21,7 @@ from tokenmill.backends.slurm.commands import client
 from tokenmill.backends.slurm.commands.unattended import check_queue
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.policy.access import with_trial
+from tokenmill.config.values import build, plain
 from tokenmill.doctor.submission import judge_trial
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.control import polling
@@ -39,7 +40,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.values import build, plain
 
 SECTIONS = """
 qos: normal

@@ -10,10 +10,11 @@ import pytest
 from entries import SUPPORT
 from pool_jobs import wait_for
 
-from tokenmill import storage, system
+from tokenmill import storage
 from tokenmill.backends.pool import memory, workers
 from tokenmill.backends.slurm.packing import pool
-from tokenmill.child_python import python_command
+from tokenmill.base import system
+from tokenmill.base.child_python import python_command
 from tokenmill.executors.array import MANY_TASKS
 from tokenmill.executors.control.postmortem import classify_losses, next_resources
 from tokenmill.executors.control.preparation import prepare_run

@@ -12,6 +12,7 @@ from tokenmill.backends.slurm.commands import client
 from tokenmill.backends.slurm.commands.headers import parse_headers
 from tokenmill.backends.slurm.controller import sample_header
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.control.preview import preview_recipe
 from tokenmill.executors.planning.forecast import JobSize, granted_resources
@@ -25,7 +26,6 @@ from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.workload import InputCost, Workload
-from tokenmill.values import build
 
 GB = 10**9
 MB = 2**20

@@ -24,6 +24,7 @@ from tokenmill.backends.slurm.policy.maintenance import Reservations
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.sharing.room import place_tasks
 from tokenmill.backends.slurm.supervisor.allocation import NodeFault
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.preparation import prepare_run
@@ -34,7 +35,6 @@ from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.operations.cancel import cancel
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Resources
-from tokenmill.values import plain
 
 SITE = replace(
     lab_site(), whole_nodes=True, cores_per_node=2, memory_bytes_per_node=10**9, settle_seconds=0.2

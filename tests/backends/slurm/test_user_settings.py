@@ -24,7 +24,7 @@ SITE = Site(name="s")
 def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = {"XDG_CACHE_HOME": str(tmp_path), "HF_HOME": "/scratch/hf", "no_proxy": "localhost", "OTHER": "1"}
     monkeypatch.setattr(os, "environ", plain | SECRETS)
-    monkeypatch.setattr("tokenmill.environment._defaults", {})
+    monkeypatch.setattr("tokenmill.base.environment._defaults", {})
 
 
 def test_settings_are_exported_and_secrets_are_files(tmp_path: Path) -> None:

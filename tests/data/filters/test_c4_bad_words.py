@@ -3,10 +3,10 @@ from typing import Any
 
 import pytest
 
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig, share_of
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.values import Place
 
 
 @pytest.fixture

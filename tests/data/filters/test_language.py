@@ -3,10 +3,10 @@ from pathlib import Path
 import pytest
 
 from tokenmill import storage
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.values import Place
 
 ENGLISH = "The committee met on Tuesday and decided that the bridge should be repaired before winter."
 GERMAN = "Der Ausschuss hat am Dienstag beschlossen, dass die Brücke vor dem Winter repariert wird."

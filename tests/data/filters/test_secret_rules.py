@@ -2,7 +2,8 @@ import ast
 
 import pytest
 
-from tokenmill import config, recipes
+from tokenmill import recipes
+from tokenmill.config import yaml_values
 from tokenmill.data.document import Document
 from tokenmill.data.filters.secrets import Secrets, SecretsConfig
 from tokenmill.data.pipeline import BLOCKS, PipelineConfig
@@ -115,7 +116,7 @@ def test_stack_v2_replaces_passwords_and_addresses_but_no_operators():
     [job] = [job for job in recipes.load_recipe("stack-v2", need_inputs=False).jobs if job.name == "redact"]
     code = "y = q@k.T + x@self.weight  # needs vue@3.4.21\n"
     document = Document(id="a.py", text=f'{code}dbPassword = "{VALUE}"  # ann.miller@gmail.com\n')
-    for block in config.build(PipelineConfig, job.config, config.Place("stack-v2")).blocks:
+    for block in yaml_values.build(PipelineConfig, job.config, yaml_values.Place("stack-v2")).blocks:
         BLOCKS[type(block)](block).judge(document)
     assert document.text == f'{code}dbPassword = "<KEY>"  # <EMAIL>\n'
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill import config
+from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.trained import language_id
 from tokenmill.errors import InputError
-from tokenmill.values import Place
 
 SOURCES = Path(__file__).parents[3] / "configs" / "data" / "quickstart_sources.yaml"
 DATA = b"a model"
@@ -85,7 +85,7 @@ def test_without_it_a_warning_is_logged_and_languages_are_unknown(caplog: pytest
 
 
 def test_it_is_the_file_that_the_quickstart_takes() -> None:
-    known = config.load_yaml(str(SOURCES)).mapping["language_model"]
+    known = yaml_values.load_yaml(str(SOURCES)).mapping["language_model"]
     assert known == {**dataclasses.asdict(language_id.ARCHIVE), "member": language_id.MEMBER}
 
 

@@ -13,8 +13,8 @@ from tokenmill.cli import app
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control import trust
 from tokenmill.executors.control.code_updates import restart_frozen
-from tokenmill.object_store.sharing import user_name
 from tokenmill.operations import gc
+from tokenmill.storage.sharing import user_name
 
 RECIPE = "name: r\ninputs: {text: a.jsonl}\njobs: {count: {entry: entries.count, inputs: {lines: text}}}"
 NOTICE = "has records of another account"

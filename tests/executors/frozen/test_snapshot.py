@@ -107,7 +107,7 @@ def test_a_frozen_package_sees_the_paths_that_plain_python_gives_it(home, has_in
 def test_the_digest_of_a_frozen_class_ignores_later_edits(home):
     (home / "thawed.py").write_text("class Layer: pass")
     snapshot = freeze(home)
-    code = "import thawed, tokenmill.code_digests as own; print(own.module_digests(thawed.Layer))"
+    code = "import thawed, tokenmill.base.code_digests as own; print(own.module_digests(thawed.Layer))"
     before = output(snapshot, home, code)
     edit(home)
     assert output(snapshot, home, code) == before

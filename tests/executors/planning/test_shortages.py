@@ -32,7 +32,7 @@ def test_on_a_cluster_the_known_size_of_its_nodes_counts(limit, count):
 
 
 def test_scratch_space_beyond_this_machine_is_named(monkeypatch):
-    monkeypatch.setattr("tokenmill.system.is_in_memory", lambda _: False)
+    monkeypatch.setattr("tokenmill.base.system.is_in_memory", lambda _: False)
     little, much = (Job(name="a", entry="a.b", resources=Resources(scratch_bytes=n)) for n in (1, 10**18))
     assert not describe_shortages(little, JobSize(), LocalExecutor())
     assert "set TMPDIR to a larger disk" in describe_shortages(much, JobSize(), LocalExecutor())[0]

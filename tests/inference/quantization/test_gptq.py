@@ -7,7 +7,7 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of
 
-from tokenmill.checkpoint import open_pieces
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.quantization.gptq import GptqConfig, run
 from tokenmill.kernels.gptq import nearest

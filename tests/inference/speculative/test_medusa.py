@@ -6,7 +6,7 @@ import pytest
 import torch
 from trained import TrainedModel
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -23,7 +23,7 @@ CONFIG = MedusaConfig(num_heads=2, num_steps=12, batch_size=2, seq_len=16, learn
 
 
 def folder_of(task: Task) -> str:
-    [index] = [item["path"] for item in task.outputs if item["name"] == f"heads/{checkpoint.INDEX_NAME}"]
+    [index] = [item["path"] for item in task.outputs if item["name"] == f"heads/{tensor_files.INDEX_NAME}"]
     return f"{task.job_url}/{index.rpartition('/')[0]}"
 
 
@@ -39,12 +39,12 @@ def test_heads(trained_model: TrainedModel, tmp_path: Path, dtype: str) -> None:
     with pytest.raises(TaskStopped):
         run(CONFIG, first)
     run(CONFIG, second)
-    expected, got = (checkpoint.open_folder(folder_of(task)).tensors(PREFIX) for task in (whole, second))
+    expected, got = (tensor_files.open_folder(folder_of(task)).tensors(PREFIX) for task in (whole, second))
     for name, value in expected.items():
         torch.testing.assert_close(got[name], value, rtol=0, atol=0)
 
     engine = Engine.from_checkpoint(
-        checkpoint.open_pieces(trained_model.checkpoint), EngineConfig(dtype=dtype)
+        tensor_files.open_pieces(trained_model.checkpoint), EngineConfig(dtype=dtype)
     )
     model = LoadedModel(engine=engine, tokenizer=load_tokenizer(trained_model.tokenizer), name="small")
     texts = []

@@ -19,7 +19,8 @@ from tools.lib.published_configs import (
 from tools.lib.tasks import new_task, port
 
 from tokenmill.alignment.adapters import LoraConfig, write_adapter
-from tokenmill.checkpoint import State
+from tokenmill.checkpoint.tensor_files import State
+from tokenmill.config.values import plain
 from tokenmill.errors import FormatError
 from tokenmill.models.continued import continued_model, describe_changes
 from tokenmill.models.experts import Experts
@@ -32,7 +33,6 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
-from tokenmill.values import plain
 
 VOCAB_SIZE = 61
 MODEL_ROUNDING = rounding_limit(1000, size=4)

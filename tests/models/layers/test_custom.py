@@ -15,8 +15,8 @@ from tools.lib import parity_runs
 from tools.lib.parity_runs import FOUR_RANKS, MODELS, MUON_AND_MASKS, PLAIN, TWO_RANKS
 from tools.lib.ranks import pool, succeeded
 
-from tokenmill import allowed_code
-from tokenmill.allowed_code import allow_imports
+from tokenmill.config import allowed_code
+from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FormatError, TokenmillError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine

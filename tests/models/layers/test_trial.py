@@ -6,7 +6,7 @@ import pytest
 import tricky_layers
 from tools.lib.parity_runs import MODELS
 
-from tokenmill import allowed_code
+from tokenmill.config import allowed_code
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers import trial
 from tokenmill.models.layers.idle_options import describe_idle_options

@@ -20,7 +20,7 @@ from training_programs import one_world, write_tokens
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import allowed_code, checkpoint, cli
+from tokenmill import cli
 from tokenmill.alignment.adapters import read_adapter, read_saved, write_adapter
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
 from tokenmill.alignment.examples import Answer, Example
@@ -28,6 +28,9 @@ from tokenmill.alignment.lora import adaptable_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.reinforcement.sampling import build_policy_engine
 from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import allowed_code
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -49,7 +52,6 @@ from tokenmill.training.checkpointing.new_tokens import check_whole_tables
 from tokenmill.training.first_step.check import check_workload
 from tokenmill.training.planning.checks import _describe_long_sequences
 from tokenmill.training.recompute import block_runner
-from tokenmill.values import plain
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::UserWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"
@@ -312,7 +314,7 @@ def test_a_long_sequence_gets_no_advice_that_the_model_would_refuse(publish):
 def test_an_adapter_with_the_head_has_its_bias(publish, tmp_path):
     folder, theirs = publish("phi")
     pieces = jobs.run_job(IMPORT, {}, tmp_path / "import", model=jobs.files(folder))["checkpoint"]
-    base = checkpoint.open_pieces(pieces)
+    base = tensor_files.open_pieces(pieces)
     ours = load(folder)
     layer = "layers.0.self_attn.q_proj"
     num_rows, num_columns = ours.get_submodule(layer).weight.shape
@@ -414,7 +416,7 @@ def test_a_fresh_process_fetches_no_kernels_and_runs_beside_those_of_fla(publish
 @pytest.mark.parametrize("name", ["kimi_k25", "zamba2"])
 def test_the_first_step_check_pins_experts_and_names_a_fault(name, publish, tmp_path, monkeypatch):
     imported = jobs.run_job(IMPORT, {}, tmp_path, model=jobs.files(publish(name)[0]))["checkpoint"]
-    model = ExampleModel(checkpoint.open_pieces(imported), one_world(), ModelOptions(), Role(learns=True))
+    model = ExampleModel(tensor_files.open_pieces(imported), one_world(), ModelOptions(), Role(learns=True))
     example = Example(IDS[0, :4].tolist(), [Answer(IDS[1, :8].tolist())])
     work = replace(model._build_workload([example], 1, learn=True, is_fused=False), accumulates=True)
     rsqrt = torch.rsqrt
@@ -432,7 +434,7 @@ def test_the_first_step_check_pins_experts_and_names_a_fault(name, publish, tmp_
 @pytest.mark.parametrize("name", ["cohere2", "lfm2"])
 def test_a_policy_scores_answers_that_share_a_prompt_as_transformers_does(name, publish, tmp_path):
     folder, theirs = publish(name)
-    source = checkpoint.open_pieces(
+    source = tensor_files.open_pieces(
         jobs.run_job(IMPORT, {}, tmp_path, model=jobs.files(folder))["checkpoint"]
     )
     policy = ExampleModel(source, one_world(), ModelOptions(), Role(learns=True, lora=LoraConfig(rank=2)))

@@ -7,7 +7,6 @@ import threading
 import pytest
 
 from tokenmill import storage
-from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.alerts import outbox as outboxes
 from tokenmill.operations.alerts.outbox import MAX_MESSAGES, Outbox
@@ -15,6 +14,7 @@ from tokenmill.operations.alerts.relay import Relay
 from tokenmill.operations.alerts.webhook import UnconfirmedError
 from tokenmill.run_folder.files.events import Event, read_events, record_event
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.retries import Backoff
 
 
 class Target:

@@ -8,35 +8,36 @@ from rounding import rounding_limit
 from tools.lib.tasks import new_task, port
 from training_programs import MODEL
 
-from tokenmill import checkpoint, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.alignment.stages import add_history
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import Box, State
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, State
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.html.markdown import read_front_matter
 from tokenmill.models.tuning import Tuning
 from tokenmill.training.checkpointing import model_card
 from tokenmill.training.checkpointing.average import AverageConfig, run
-from tokenmill.values import plain
 
 
 def saved(folder, step, value, *, model=MODEL, tokenizer="a", **more):
     """Files of a checkpoint in bfloat16 whose master weights all have one value."""
-    url, master = checkpoint.step_folder(str(folder), step), torch.full((2, 3), value)
+    url, master = tensor_files.step_folder(str(folder), step), torch.full((2, 3), value)
     tensors = {"model.w": master.bfloat16(), "optimizer.master.w": master, "optimizer.mean.w": master}
-    shard = checkpoint.write_shard(url, 0, {name: Box.whole(each) for name, each in tensors.items()})
+    shard = tensor_files.write_shard(url, 0, {name: Box.whole(each) for name, each in tensors.items()})
     extra = {"tokenizer_sha256": tokenizer, "config": {"seq_len": 8}, "counters": {}, **more}
-    checkpoint.write_index(
+    tensor_files.write_index(
         url, State(step=step, consumed_tokens=step, model=plain(model), extra=extra), [shard]
     )
-    return list(checkpoint.open_folder(url).files.values())
+    return list(tensor_files.open_folder(url).files.values())
 
 
 def averaged(folder, files, **options):
     task = new_task(folder, checkpoints=files)
     run(AverageConfig(**options), task)
-    return checkpoint.Checkpoint(str(port(task, "checkpoint")[0]))
+    return tensor_files.Checkpoint(str(port(task, "checkpoint")[0]))
 
 
 def test_the_last_ones_are_weighted_by_step(tmp_path):
@@ -58,7 +59,7 @@ def test_checkpoints_share_the_weight_of_their_input_and_one_gives_the_prompt(tm
     long = saved(tmp_path, 9, 8.0, model=replace(MODEL, rope_theta=7e5), tokenizer="b", vocabulary_sha256="v")
     task = new_task(tmp_path / "a", tuned=tuned, long=long)
     run(AverageConfig(inputs=("tuned", "long"), weights=(3, 1), config_from="tuned"), task)
-    result = checkpoint.Checkpoint(str(port(task, "checkpoint")[0]))
+    result = tensor_files.Checkpoint(str(port(task, "checkpoint")[0]))
     assert torch.equal(result.read("model.w"), torch.full((2, 3), 5.0))
     assert result.state.model["rope_theta"] == MODEL.rope_theta
     assert result.state.extra["tuning"] == {"system_prompt": "Be brief."}
@@ -138,9 +139,10 @@ def test_the_stages_of_smollm3_run_to_their_end_at_a_small_size(tmp_path, inputs
     [progress] = tmp_path.glob("jobs/long-*/progress")
     name = "model.layers.0.mlp.up.weight"
     last = [
-        checkpoint.open_folder(checkpoint.step_folder(str(progress), step)).read(name) for step in (2, 3, 4)
+        tensor_files.open_folder(tensor_files.step_folder(str(progress), step)).read(name)
+        for step in (2, 3, 4)
     ]
-    result = checkpoint.open_folder(storage.join(str(tmp_path), "latest/average/checkpoint"))
+    result = tensor_files.open_folder(storage.join(str(tmp_path), "latest/average/checkpoint"))
     limit = rounding_limit(3, last[0].abs().max())
     torch.testing.assert_close(result.read(name), sum(last) / 3, rtol=0, atol=limit)
     assert (last[0] - last[2]).abs().max() > 10 * limit

@@ -10,7 +10,7 @@ from training_programs import MODEL, changed
 from training_runs import Inputs, files, metrics, one, steps, two
 
 import tokenmill
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import IdentityError
 from tokenmill.training import parallel_model
 from tokenmill.training.checkpointing import checkpointer
@@ -35,7 +35,7 @@ def test_stop_and_resume_equal_a_straight_run(tmp_path: Path, inputs: Inputs, dt
         for outcome, name in ((straight, "straight"), (resumed, "resumed"))
     ]
     assert lines[0] == lines[1]
-    opened = checkpoint.open_folder(str(tmp_path / "straight" / "progress" / "step-000006"))
+    opened = tensor_files.open_folder(str(tmp_path / "straight" / "progress" / "step-000006"))
     has_masters = any(name.startswith("optimizer.master.") for name in opened.names)
     assert has_masters == (dtype == "bfloat16")
     assert opened.state.extra["tokenmill"] == tokenmill.__version__
@@ -82,7 +82,7 @@ def test_a_gang_of_two_continues_as_one(tmp_path: Path, inputs: Inputs) -> None:
     two(tmp_path / "resumed", inputs, rank0=3)
     one(tmp_path / "resumed", inputs)
     opened, reference = (
-        checkpoint.open_folder(str(tmp_path / name / "progress" / "step-000006"))
+        tensor_files.open_folder(str(tmp_path / name / "progress" / "step-000006"))
         for name in ("resumed", "straight")
     )
     for name in reference.names:
@@ -97,7 +97,7 @@ def test_a_run_may_be_divided_otherwise_by_its_next_attempt(tmp_path: Path, inpu
     divided = ParallelConfig(tp=2, sequence_parallel=True)
     two(tmp_path / "resumed", inputs, changed(parallel=divided, microbatch_size=4, save_in_background=False))
     opened, reference = (
-        checkpoint.open_folder(str(tmp_path / name / "progress" / "step-000006"))
+        tensor_files.open_folder(str(tmp_path / name / "progress" / "step-000006"))
         for name in ("resumed", "straight")
     )
     assert len(opened.files) == 3, "two ranks must have written"

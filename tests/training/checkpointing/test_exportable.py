@@ -5,10 +5,10 @@ import yaml
 from gemma4_options import GEMMA4
 
 from tokenmill.api.estimates import fit_recipe
+from tokenmill.config.values import plain
 from tokenmill.errors import TokenmillError
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
-from tokenmill.values import plain
 
 EXPERTS = {"num_experts": 4, "num_active": 2, "intermediate_size": 32}
 MAMBA = {"intermediate_size": 0, "mamba": {"num_heads": 4, "head_dim": 16, "state_size": 8}}

@@ -11,10 +11,11 @@ import pytest
 import safetensors
 import torch
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.api.passes.imported_files import list_source_problems
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint_sources import STAMPS_NAME
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.sources import STAMPS_NAME
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -55,7 +56,7 @@ def imported(source, name="job", config=IN_PLACE):
 
 
 def read(folder):
-    return checkpoint.open_folder(str(folder)).tensors()
+    return tensor_files.open_folder(str(folder)).tensors()
 
 
 def overwrite(path: Path) -> None:
@@ -83,7 +84,7 @@ def test_it_reads_as_a_copy_does_without_hashing_again(source, dtype, monkeypatc
 def test_a_changed_source_is_refused_by_old_and_new_readers_until_it_is_put_back(source):
     folder = imported(source)
     original = source.read_bytes()
-    opened = checkpoint.open_folder(str(folder))
+    opened = tensor_files.open_folder(str(folder))
     before = opened.read(EMBEDDING)
     overwrite(source)
     for call in (lambda: opened.read(EMBEDDING), lambda: read(folder), opened.verify):
@@ -137,7 +138,7 @@ def test_a_compact_copy_has_the_bytes_of_one_made_through_float32(source, tmp_pa
     monkeypatch.setattr(importing, "stores_compactly", lambda _: True)
     folder = imported(source, config=ModelImportConfig(shard_bytes=50_000))
     wide = ((f"model.{name}", value.float()) for name, value in HfModel(str(source.parent)).tensors())
-    state = checkpoint.open_folder(str(folder)).state
+    state = tensor_files.open_folder(str(folder)).state
     importing.write_checkpoint(str(tmp_path / "wide"), wide, state, 50_000, is_compact=True)
     assert (folder / "index.json").read_bytes() == (tmp_path / "wide/index.json").read_bytes()
 

@@ -13,11 +13,11 @@ from training_runs import Inputs, one, steps
 from tokenmill import recipes
 from tokenmill.api.changes import changed_jobs
 from tokenmill.api.estimates import check_estimates, estimate_jobs, fit_recipe
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
-from tokenmill.values import plain
 
 
 class Run:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
@@ -87,7 +87,7 @@ def test_there_and_back(tmp_path: Path, shard_bytes: int) -> None:
     run_import(ModelImportConfig(shard_bytes=shard_bytes), task)
     made = outputs(task)
     assert made["tokenizer/tokenizer.json"].read_bytes() == tokenizer
-    opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
+    opened = tensor_files.open_folder(str(made["checkpoint/index.json"].parent))
     assert opened.state.extra["config"]["seq_len"] == 77
     assert len(opened.state.extra["tokenizer_sha256"]) == 64
     assert (len(opened.files) > 3) == (shard_bytes < 100_000)
@@ -180,7 +180,7 @@ def test_a_gguf_file_goes_out_and_comes_in(tmp_path: Path) -> None:
     task = task_for(str(tmp_path / "again"), {"model": [str(path)]})
     run_import(ModelImportConfig(), task)
     made = outputs(task)
-    opened = checkpoint.open_folder(str(made["checkpoint/index.json"].parent))
+    opened = tensor_files.open_folder(str(made["checkpoint/index.json"].parent))
     assert all(torch.equal(opened.read(f"model.{name}"), value) for name, value in model.named_parameters())
     with pytest.raises(InputError, match="needs the tokenizer"):
         run_export(
@@ -211,7 +211,7 @@ def test_an_import_begins_anew_after_it_was_cut_off(tmp_path: Path) -> None:
     for _ in range(2):
         task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
         run_import(ModelImportConfig(dtype="bfloat16"), task)
-    opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
+    opened = tensor_files.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
     assert opened.read("model.norm.weight").dtype == torch.bfloat16
 
 
@@ -220,7 +220,7 @@ def test_what_must_be_exact_stays_so(tmp_path: Path) -> None:
     model = write_model(tmp_path / "theirs", replace(MODEL, mamba=mamba, intermediate_size=0))
     task = task_for(str(tmp_path / "import"), {"model": files(tmp_path / "theirs")})
     run_import(ModelImportConfig(dtype="bfloat16"), task)
-    opened = checkpoint.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
+    opened = tensor_files.open_folder(str(outputs(task)["checkpoint/index.json"].parent))
     assert opened.read("model.layers.0.mamba.z.weight").dtype == torch.bfloat16
     for name in ("a_log", "d", "dt_bias"):
         whole = f"layers.1.mamba.{name}"
@@ -237,12 +237,12 @@ def test_the_export_of_a_pretraining_has_its_master_weights(tmp_path: Path, dtyp
     masters = Transformer(MODEL).state_dict()
     tensors = {f"model.{name}": value.bfloat16() for name, value in masters.items()}
     tensors |= {f"optimizer.master.{name}": value for name, value in masters.items()}
-    state = checkpoint.State(step=1, consumed_tokens=1, model=asdict(MODEL), extra={})
-    boxes = {name: checkpoint.Box.whole(value) for name, value in tensors.items()}
-    checkpoint.write_index(str(tmp_path), state, [checkpoint.write_shard(str(tmp_path), 0, boxes)])
+    state = tensor_files.State(step=1, consumed_tokens=1, model=asdict(MODEL), extra={})
+    boxes = {name: tensor_files.Box.whole(value) for name, value in tensors.items()}
+    tensor_files.write_index(str(tmp_path), state, [tensor_files.write_shard(str(tmp_path), 0, boxes)])
     folder = str(tmp_path / "out")
     exporting.export_model(
-        ModelExportConfig(dtype=dtype), checkpoint.open_folder(str(tmp_path)), None, folder
+        ModelExportConfig(dtype=dtype), tensor_files.open_folder(str(tmp_path)), None, folder
     )
     torch.testing.assert_close(dict(HfModel(folder).tensors()), dict(masters), rtol=0, atol=0)
 

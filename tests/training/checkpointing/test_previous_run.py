@@ -9,14 +9,14 @@ import torch
 from training_programs import CONFIG, changed
 from training_runs import Inputs, metrics, one, steps, two
 
-from tokenmill import checkpoint
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint_index import index_digest
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import index_digest
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
-from tokenmill.values import plain
 
 TRUNK_SAMPLES = 4 * 8
 
@@ -69,7 +69,8 @@ def test_a_branch_continues_with_the_next_unread_sample(
     one(tmp_path / "halves", branched, config)
     assert read == list(range(TRUNK_SAMPLES, TRUNK_SAMPLES + sum(sizes)))
     opened = [
-        checkpoint.open_folder(str(tmp_path / name / "progress/step-000008")) for name in ("whole", "halves")
+        tensor_files.open_folder(str(tmp_path / name / "progress/step-000008"))
+        for name in ("whole", "halves")
     ]
     assert opened[0].state == opened[1].state
     assert opened[0].state.consumed_tokens == consumed[-1]
@@ -177,7 +178,7 @@ def test_more_steps_continue_from_the_end(tmp_path: Path, inputs: Inputs, read: 
     assert str(first / "progress/step-000004") in log_of(second)
     one(tmp_path / "straight", inputs, changed(num_steps=7, schedule=schedule))
     opened, straight = (
-        checkpoint.open_folder(str(folder / "progress/step-000007"))
+        tensor_files.open_folder(str(folder / "progress/step-000007"))
         for folder in (second, tmp_path / "straight")
     )
     assert all(torch.equal(opened.read(name), straight.read(name)) for name in straight.names)

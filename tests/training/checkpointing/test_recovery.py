@@ -14,8 +14,9 @@ from tools.lib.ranks import pool, succeeded
 from training_programs import changed
 from training_runs import Inputs, files, metrics, one, steps, two
 
-from tokenmill import checkpoint, recipes, storage
+from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.verify import repair, verify
@@ -172,12 +173,12 @@ def test_failed_saves_cost_no_checkpoint_and_do_not_add_up(
     config = changed(keep_checkpoints=1, checkpoint_every_steps=6)
     one(tmp_path, inputs, config, stop_after=1)
     before = files(tmp_path, 1)
-    monkeypatch.setattr(checkpoint, "write_index", full)
+    monkeypatch.setattr(tensor_files, "write_index", full)
     for stop_after in (3, 1, 2):
         with pytest.raises(StorageError) as caught:
             one(tmp_path, inputs, config, stop_after=stop_after)
         assert caught.value.__cause__.errno == errno.EDQUOT
-        assert checkpoint.list_steps(str(tmp_path / "progress"), complete=False) == [1, 1 + stop_after]
+        assert tensor_files.list_steps(str(tmp_path / "progress"), complete=False) == [1, 1 + stop_after]
     assert files(tmp_path, 1) == before
 
 
@@ -186,12 +187,12 @@ def test_an_object_store_keeps_what_is_set_aside(tmp_path: Path) -> None:
     for name in ("index.json", SHARD):
         storage.write_atomic(f"{root}/step-000003/{name}", name.encode())
     kept = recovery.set_aside(root, 3)
-    assert checkpoint.list_steps(root) == []
+    assert tensor_files.list_steps(root) == []
     assert [storage.read_bytes(each.url) for each in storage.list_files(kept)] == [
         b"index.json",
         SHARD.encode(),
     ]
-    checkpoint.remove(kept)
+    tensor_files.remove(kept)
 
 
 def test_one_reader_is_not_believed(tmp_path: Path, inputs: Inputs) -> None:

@@ -10,7 +10,7 @@ from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
 from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.parallel.mesh import Mesh
 
 ONE = Case(mesh=Mesh(), options={})
@@ -38,8 +38,8 @@ def go(model: str, case: Case, source: Path | None, target: Path, num_steps: int
 
 
 def state(folder: Path) -> dict[str, Tensor]:
-    step = checkpoint.list_steps(str(folder))[-1]
-    return checkpoint.open_folder(checkpoint.step_folder(str(folder), step)).tensors("")
+    step = tensor_files.list_steps(str(folder))[-1]
+    return tensor_files.open_folder(tensor_files.step_folder(str(folder), step)).tensors("")
 
 
 def check_there_and_back(folder: Path, model: str, here: Case, there: Case) -> None:

@@ -16,8 +16,9 @@ from saving_programs import IDENTITY, WHOLE, Part, Small, Way, alone, continue_r
 from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import State
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import State
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
@@ -42,10 +43,10 @@ def random_mesh(draw: random.Random) -> tuple[Mesh, bool]:
 
 def write(folder: Path, layout: tuple[Mesh, bool], parts: list[Part]) -> None:
     shards = [
-        checkpoint.write_shard(str(folder), rank, boxes_of(tensors_to_write(part.held), copy=False))
+        tensor_files.write_shard(str(folder), rank, boxes_of(tensors_to_write(part.held), copy=False))
         for rank, part in enumerate(parts)
     ]
-    checkpoint.write_index(str(folder), STATE, shards)  # refuses holes and overlaps
+    tensor_files.write_index(str(folder), STATE, shards)  # refuses holes and overlaps
 
 
 def ranks_of(layout: tuple[Mesh, bool], *, fill: bool) -> list[Part]:
@@ -64,7 +65,7 @@ def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> Non
     draw = random.Random(seed)
     first, second = random_mesh(draw), random_mesh(draw)
     write(tmp_path / "a", first, ranks_of(first, fill=True))
-    opened = checkpoint.open_folder(str(tmp_path / "a"))
+    opened = tensor_files.open_folder(str(tmp_path / "a"))
     assert len(opened.names) == 3 * (len(WHOLE) - 1), "the tied head is stored with the embedding"
     others = ranks_of(second, fill=False)
     assert all(part.wrong() for part in others), "zeros must not pass for the values"
@@ -74,7 +75,7 @@ def test_any_layout_writes_and_any_other_reads(tmp_path: Path, seed: int) -> Non
     write(tmp_path / "b", second, others)
     back = ranks_of(first, fill=False)
     for part in back:
-        load(checkpoint.open_folder(str(tmp_path / "b")), part.held)
+        load(tensor_files.open_folder(str(tmp_path / "b")), part.held)
         assert part.wrong() == []
     write(tmp_path / "c", first, back)
     assert files(tmp_path / "a") == files(tmp_path / "c")
@@ -91,7 +92,7 @@ def test_replicas_are_written_in_equal_shares() -> None:
 def test_a_checkpoint_of_another_model_names_the_tensor(tmp_path: Path) -> None:
     parts = ranks_of((Mesh(), False), fill=True)
     write(tmp_path, (Mesh(), False), parts)
-    opened = checkpoint.open_folder(str(tmp_path))
+    opened = tensor_files.open_folder(str(tmp_path))
     other = Small(Layout.alone(), shard=False, dtype=torch.float64, url=str(tmp_path))
     held = [item for item in parts[0].held if item.name == "model.norm"]
     wider = [type(item)(**{**vars(item), "placement": other.buckets.placements["bias"]}) for item in held]
@@ -114,8 +115,8 @@ def run(size: int, folder: Path, way: Way) -> list[Any]:
 
 
 def newest(folder: Path) -> dict[str, Tensor]:
-    step = checkpoint.list_steps(str(folder))[-1]
-    return checkpoint.open_folder(checkpoint.step_folder(str(folder), step)).tensors("")
+    step = tensor_files.list_steps(str(folder))[-1]
+    return tensor_files.open_folder(tensor_files.step_folder(str(folder), step)).tensors("")
 
 
 def same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
@@ -226,7 +227,7 @@ def test_killed_while_saving(tmp_path: Path, where: str) -> None:
     os.kill(child.pid, signal.SIGKILL)
     child.join()
     assert (folder / "step-000003" / "shard-00000.safetensors").exists(), "it must have begun"
-    assert checkpoint.list_steps(str(folder)) == [2]
+    assert tensor_files.list_steps(str(folder)) == [2]
     straight = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(tmp_path / "straight"))
     straight.learn(3)
     subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
@@ -238,7 +239,7 @@ def test_killed_while_saving(tmp_path: Path, where: str) -> None:
     )
     subject.save()
     subject.progress.finish()
-    assert checkpoint.list_steps(str(folder)) == [2, 3]
+    assert tensor_files.list_steps(str(folder)) == [2, 3]
 
 
 @pytest.mark.slow
@@ -252,7 +253,7 @@ def test_a_disk_that_is_full(tmp_path: Path) -> None:
         "could not write a file" in reported.read_text() or "could not close a file" in reported.read_text()
     )
     assert "shard-00000.safetensors" in reported.read_text()
-    assert checkpoint.list_steps(str(folder)) == [2]
+    assert tensor_files.list_steps(str(folder)) == [2]
     subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
     assert subject.restore()
     assert subject.done == 2
@@ -276,7 +277,7 @@ def test_an_error_of_the_thread_shows_at_every_occasion(
     subject.learn(1)
     subject.save()
     subject.progress.finish()
-    assert checkpoint.list_steps(str(tmp_path)) == [3]
+    assert tensor_files.list_steps(str(tmp_path)) == [3]
 
 
 def test_one_piece_of_work_at_a_time() -> None:
@@ -305,10 +306,10 @@ def test_a_save_under_way_may_end_after_an_error_of_the_training(tmp_path: Path)
         subject.learn(1)
         subject.save()
         subject.progress.close(timeout_seconds=0.01)
-        assert checkpoint.list_steps(str(tmp_path)) == []
+        assert tensor_files.list_steps(str(tmp_path)) == []
         go.set()
         subject.progress.close()
-    assert checkpoint.list_steps(str(tmp_path)) == [1]
+    assert tensor_files.list_steps(str(tmp_path)) == [1]
     subject.progress.close()
 
 
@@ -325,7 +326,7 @@ def test_marks_of_another_save_do_not_count(tmp_path: Path) -> None:
 
 
 def test_a_marker_has_each_distinct_entry_once(tmp_path: Path) -> None:
-    box = checkpoint.Box(values=torch.ones(2), offset=(0,), global_shape=(4,))
+    box = tensor_files.Box(values=torch.ones(2), offset=(0,), global_shape=(4,))
     boxes = {
         "a": box,
         "other offset": replace(box, offset=(2,)),
@@ -333,7 +334,7 @@ def test_a_marker_has_each_distinct_entry_once(tmp_path: Path) -> None:
         "other shape": replace(box, global_shape=(6,)),
         "b": box,
     }
-    entry = checkpoint.write_shard(str(tmp_path), 0, boxes)
+    entry = tensor_files.write_shard(str(tmp_path), 0, boxes)
     markers = ShardMarkers(str(tmp_path), 1, 1)
     markers.put(0, entry)
     assert next(tmp_path.glob("written-*")).read_text().count('"box"') == 4
@@ -348,13 +349,13 @@ def test_which_checkpoints_stay(tmp_path: Path) -> None:
         if step not in (6, 10):  # a save that never ended, and one under way
             (folder / "index.json").touch()
     prune(str(tmp_path), keep=2, keep_every_steps=4)
-    assert checkpoint.list_steps(str(tmp_path)) == [4, 8, 9]
-    assert checkpoint.list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
+    assert tensor_files.list_steps(str(tmp_path)) == [4, 8, 9]
+    assert tensor_files.list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
     (tmp_path / "step-000004/index.json").unlink()
     prune(str(tmp_path), keep=1, keep_every_steps=4)
     assert (tmp_path / "step-000004/shard-00000.safetensors").exists(), "its index may come back"
     prune(str(tmp_path), keep=1, keep_every_steps=0)
-    assert checkpoint.list_steps(str(tmp_path), complete=False) == [9, 10]
+    assert tensor_files.list_steps(str(tmp_path), complete=False) == [9, 10]
 
 
 def test_a_checkpoint_lacks_options_of_later_releases() -> None:

@@ -10,7 +10,8 @@ from custom_training import train_with
 from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, one_world
 
-from tokenmill import allowed_code
+from tokenmill.config import allowed_code
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.layers.trial import try_layers
@@ -19,7 +20,6 @@ from tokenmill.training.loader import Batch
 from tokenmill.training.monitoring import causality
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
-from tokenmill.values import plain
 
 OPENING = replace(MODEL, mixer={"kind": "tricky_layers.Opening"})
 SOUND = replace(MODEL, mixer={"kind": "tricky_layers.Hidden", "fault": "none"}, attention_layers=(0,))

@@ -12,6 +12,7 @@ from training_programs import MODEL, one_world
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.run_folder.jobs.job import Job
@@ -21,7 +22,6 @@ from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.memory import memory_of
 from tokenmill.training.planning.spec import build_spec
-from tokenmill.values import plain
 
 LINE = r"custom_training\.py line \d+"
 

@@ -8,8 +8,8 @@ from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL
 from training_runs import metrics
 
+from tokenmill.config.values import plain
 from tokenmill.models.layer_configs import ExpertsConfig
-from tokenmill.values import plain
 
 EXPERTS = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8, balance_loss=0.01, z_loss=0.1)
 LAYOUTS = {

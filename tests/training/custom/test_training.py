@@ -10,13 +10,13 @@ from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, task_for
 from training_runs import files, metrics, plots
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.training_loop import train
-from tokenmill.values import plain
 
 IDEAS = {
     "model": plain(replace(MODEL, tied_embeddings=False)),
@@ -58,7 +58,7 @@ def run(folder, inputs, values, *, stop_after=0, parallel=None):
 
 
 def weights(folder):
-    return checkpoint.open_folder(str(folder / "progress/step-000004")).tensors()
+    return tensor_files.open_folder(str(folder / "progress/step-000004")).tensors()
 
 
 def assert_is_plain_torch(folder, inputs, values, limit=1e-9):
@@ -179,7 +179,7 @@ def test_metrics_are_the_same_in_every_layout(layout, tmp_path, inputs):
 def test_a_frozen_parameter_stays(tmp_path, inputs):
     rules = [{"names": "embed", "frozen": True}]
     run(tmp_path, inputs, {"optimizer": {"kind": "torch.optim.Rprop", "weight_decay": 0, "rules": rules}})
-    early = checkpoint.open_folder(str(tmp_path / "progress/step-000002")).tensors()
+    early = tensor_files.open_folder(str(tmp_path / "progress/step-000002")).tensors()
     assert [name for name, value in weights(tmp_path).items() if value.equal(early[name])] == ["embed.weight"]
 
 

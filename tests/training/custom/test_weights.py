@@ -13,7 +13,8 @@ from torch.optim import swa_utils
 from training_programs import MODEL, one_world, task_for
 from training_runs import files, metrics
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.training.learner import build_learner
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
@@ -23,7 +24,6 @@ from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.training_data import open_data
 from tokenmill.training.training_loop import open_pieces, train
-from tokenmill.values import plain
 
 FREE = {"optimizer": {"kind": "schedulefree.AdamWScheduleFree"}}
 ALL = FREE | {
@@ -50,7 +50,7 @@ def run(folder, inputs, values, *, stop_after=0, parallel=None):
 
 
 def weights(folder, name="step-000004"):
-    return checkpoint.open_folder(str(folder / "progress" / name)).tensors()
+    return tensor_files.open_folder(str(folder / "progress" / name)).tensors()
 
 
 def heldout_loss(folder, inputs, values, tensors):
@@ -146,7 +146,7 @@ def test_bfloat16_keeps_an_edit_and_resumes_to_the_same_bits_however_often_it_is
     run(tmp_path / "straight", inputs, values | {"heldout_every_steps": 4, "checkpoint_every_steps": 4})
     shard = "shard-00000.safetensors"
     assert files(tmp_path / "parts", 4)[shard] == files(tmp_path / "straight", 4)[shard]
-    opened = checkpoint.open_folder(str(tmp_path / "parts/progress/step-000004"))
+    opened = tensor_files.open_folder(str(tmp_path / "parts/progress/step-000004"))
     norms = opened.read("optimizer.training.layers.0.mlp.down.weight").norm(dim=-1)
     assert_equal(norms, torch.ones_like(norms), atol=1e-6)
 
@@ -169,15 +169,15 @@ def test_a_checkpoint_of_an_earlier_release_resumes(tmp_path, inputs):
     values = {"optimizer": {"kind": "own_ideas.training.Lion"}}
     assert run(tmp_path, inputs, values, stop_after=2).stopped
     folder = tmp_path / "progress/step-000002"
-    opened = checkpoint.open_folder(str(folder))
+    opened = tensor_files.open_folder(str(folder))
     old = {name: opened.read(name).clone() for name in opened.names if "changed_values" not in name}
     assert len(old) < len(opened.names)
     boxes = {
-        name: checkpoint.Box(values=each, offset=(0,) * each.dim(), global_shape=tuple(each.shape))
+        name: tensor_files.Box(values=each, offset=(0,) * each.dim(), global_shape=tuple(each.shape))
         for name, each in old.items()
     }
-    (folder / checkpoint.INDEX_NAME).unlink()
-    checkpoint.write_index(str(folder), opened.state, [checkpoint.write_shard(str(folder), 0, boxes)])
+    (folder / tensor_files.INDEX_NAME).unlink()
+    tensor_files.write_index(str(folder), opened.state, [tensor_files.write_shard(str(folder), 0, boxes)])
     run(tmp_path, inputs, values)
     assert_equal(weights(tmp_path), plain_torch(config_of(**values), inputs["tokens"]))
 

@@ -17,7 +17,9 @@ from training_programs import MODEL
 from training_runs import metrics
 
 import tokenmill
-from tokenmill import allowed_code, checkpoint
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import allowed_code
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -37,7 +39,6 @@ from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.streams import TokenStream
-from tokenmill.values import plain
 
 EXAMPLES = {
     "values": "own_models.value_embeddings.ValueEmbeddings",
@@ -107,7 +108,7 @@ def train_plain(config, urls):
 
 def assert_is_plain(folder, inputs, values):
     config = config_of(**values)
-    ours = checkpoint.open_folder(str(folder)).tensors()
+    ours = tensor_files.open_folder(str(folder)).tensors()
     theirs, losses = train_plain(config, inputs["tokens"])
     for name, paths in list_paths(config.model).items():
         expected = theirs[paths[0]]
@@ -285,7 +286,7 @@ def test_calls_that_depend_on_the_tokens_are_right_or_refused(tmp_path, inputs):
     arguments = (train_with, str(tmp_path / "two"), inputs, values | {"parallel": LAYOUTS["zero1"]}, 0, 2)
     succeeded(pool(2).each(tricky_models.allowing, *arguments))
     one, two = (
-        checkpoint.open_folder(str(tmp_path / name / "progress/step-000004")) for name in ("one", "two")
+        tensor_files.open_folder(str(tmp_path / name / "progress/step-000004")) for name in ("one", "two")
     )
     torch.testing.assert_close(two.tensors(), one.tensors(), rtol=0, atol=1e-9)
     arguments = (train_with, str(tmp_path / "fsdp"), inputs, values | {"parallel": LAYOUTS["fsdp"]}, 0, 2)

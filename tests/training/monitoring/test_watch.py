@@ -13,7 +13,8 @@ from training_programs import changed, task_for
 from training_runs import Inputs, files, metrics, one, steps
 from typer.testing import CliRunner
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.cli import checkpoint as checkpoint_command
 from tokenmill.executors.planning.estimate import EstimateRequest
@@ -91,7 +92,7 @@ def test_the_command(tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyP
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint_command.time, "sleep", lambda _: one(job, inputs, stop_after=1))
         [row] = json.loads(call("train", "--wait", "--json").stdout)
-    assert (row["step"], checkpoint.open_folder(row["folder"]).state.step) == (3, 3)
+    assert (row["step"], tensor_files.open_folder(row["folder"]).state.step) == (3, 3)
     assert call("--skip-from", "3").exit_code == call("train", "--skip-from", "4").exit_code == 1
     assert call("train", "--skip-from", "3").exit_code == 0
     assert list(allowed_skips(str(job))) == [3]
@@ -161,7 +162,7 @@ def test_the_status_and_the_plan_know_the_checkpoint(tmp_path: Path, inputs: Inp
 
     request = EstimateRequest(num_tasks=1, hardware=load_hardware("cpu"), memory_bytes=1e9)
     plan = estimate_training(config, request).values["checkpoints"]
-    opened = checkpoint.open_folder(str(tmp_path / "progress/step-000006"))
+    opened = tensor_files.open_folder(str(tmp_path / "progress/step-000006"))
     assert plan["num_bytes"] == sum(each.nbytes for each in opened.tensors("").values())
     assert plan["num_permanent"] == 3
 

@@ -9,7 +9,7 @@ import pytest
 from training_programs import changed
 from training_runs import Inputs, metrics, one, steps
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.training.loader import Loader
 from tokenmill.training.optimization.clipping import gradient_norm
@@ -115,7 +115,7 @@ def test_a_run_passes_over_a_bad_step(
         False,
         False,
     ]
-    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
+    counters = tensor_files.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
     assert counters["num_updates"] == 5
     assert counters["guard"]["num_skipped"] == 1
 
@@ -163,7 +163,7 @@ def test_a_spike_goes_back_to_a_checkpoint_and_past_its_data(
     assert asked == list(range(8 * len(judged))), "every step takes new samples"
     records = metrics(outcome, tmp_path)
     assert [record["step"] for record in records] == [1, 2, 3, 4, 5, 6]
-    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
+    counters = tensor_files.open_folder(str(tmp_path / "progress/step-000006")).state.extra["counters"]
     assert counters["skipped_samples"] == (8 if back else 0)
     assert counters["num_updates"] == len(judged) - 1
 
@@ -188,5 +188,5 @@ def test_a_spike_at_the_last_step_before_any_checkpoint_is_skipped(
     outcome = one(tmp_path, inputs, changed(num_steps=2, guard=GuardConfig(spike_factor=2)))
     assert any(item["name"].startswith("checkpoint/") for item in outcome.outputs)
     assert [record["step"] for record in metrics(outcome, tmp_path)] == [1, 2]
-    counters = checkpoint.open_folder(str(tmp_path / "progress/step-000002")).state.extra["counters"]
+    counters = tensor_files.open_folder(str(tmp_path / "progress/step-000002")).state.extra["counters"]
     assert counters["num_updates"] == 1

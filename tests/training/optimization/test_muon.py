@@ -7,7 +7,7 @@ import torch
 from training_programs import MODEL, changed, one_world
 from training_runs import files, one
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.parallel import whole_matrices
@@ -83,7 +83,7 @@ def test_a_stopped_run_resumes_to_the_same_bits(tmp_path, inputs):
     assert one(tmp_path / "parts", inputs, config, stop_after=1).stopped
     one(tmp_path / "parts", inputs, config)
     assert files(tmp_path / "parts", 4) == files(tmp_path / "whole", 4)
-    saved = checkpoint.open_folder(str(tmp_path / "whole/progress/step-000004"))
+    saved = tensor_files.open_folder(str(tmp_path / "whole/progress/step-000004"))
     assert "optimizer.master.layers.0.mlp.up.weight" in saved.names
     start = inputs | {"checkpoint": list(saved.files.values())}
     with pytest.raises(ConfigError, match=r"state of another optimizer[\s\S]*optimizer.kind=muon"):

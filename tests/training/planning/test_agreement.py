@@ -11,8 +11,9 @@ from tools.lib.parity_runs import MODELS
 from training_programs import changed, learner, one_world, task_for
 from training_runs import metrics, one
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.api.estimates import fit_recipe
+from tokenmill.config import values
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware

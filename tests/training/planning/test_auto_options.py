@@ -8,13 +8,13 @@ import torch
 from training_programs import changed
 from training_runs import Inputs, files, one
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, TRITON_PATHS, off_now
 from tokenmill.training.learner import Learner
 
 
 def dtypes(folder: Path, step: int) -> tuple[str, torch.dtype]:
-    opened = checkpoint.open_folder(checkpoint.step_folder(str(folder / "progress"), step))
+    opened = tensor_files.open_folder(tensor_files.step_folder(str(folder / "progress"), step))
     return opened.state.extra["config"]["dtype"], opened.read("model.norm.weight").dtype
 
 

@@ -13,9 +13,10 @@ import torch
 from reported_gpu import REPORTED, world_on
 from tools.lib.alignment_jobs import task_of
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.alignment import session
 from tokenmill.alignment.configs import OfflineConfig
+from tokenmill.config import values
 from tokenmill.errors import ConfigError, GpuMemoryError, JobError
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause

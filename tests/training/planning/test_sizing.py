@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from training_programs import task_for, write_tokens
 
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware
@@ -21,7 +22,6 @@ from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer import run
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import build, plain
 
 
 @pytest.fixture

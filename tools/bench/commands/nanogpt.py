@@ -22,7 +22,7 @@ import yaml
 from tools.lib.program import ROOT, Row, new_row
 from tools.lib.runs import output_files
 
-from tokenmill.checkpoint_index import read_index, state_of
+from tokenmill.checkpoint.index import read_index, state_of
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.ledger import JobFolder
 

@@ -16,10 +16,11 @@ from tools.bench.gpu_step.record import recording
 from tools.null_cuda import cases_alignment, one_rank
 from torch import Tensor
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.updater import Updater
 from tokenmill.api.estimates import estimate_jobs
+from tokenmill.config import values
 from tokenmill.kernels import flash
 from tokenmill.models.presets import preset
 from tokenmill.parallel import collectives, expert_parallel

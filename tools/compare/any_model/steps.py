@@ -26,9 +26,9 @@ from tools.compare.pretrained.families_peer import torch, transformers
 from tools.lib.runs import job_spec, write_yaml
 
 import tokenmill
-from tokenmill import checkpoint
 from tokenmill.alignment.examples import Examples, tokenizer_sha256_of
 from tokenmill.alignment.model import ExampleModel
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
@@ -182,7 +182,7 @@ class Steps:
         """Run import, SFT and export through transformers; the imported model has the published scores."""
         run = self._run("sft", self._through, {"parallel": {"recompute": "full"}})
         require(not self._failure, f"accepted, but transformers builds no small model: {self._failure}")
-        opened = checkpoint.open_folder(folder_of(f"{run}:import-model.checkpoint", "checkpoint"))
+        opened = tensor_files.open_folder(folder_of(f"{run}:import-model.checkpoint", "checkpoint"))
         config = TransformerConfig(**opened.state.model)
         assert config.transformers is not None
         self.decoding = "packed" if config.transformers.attention else "own cache"

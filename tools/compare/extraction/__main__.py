@@ -44,12 +44,12 @@ from tools.lib.extraction_pages import (
 from tools.lib.extraction_training import held_out_texts
 from tools.lib.program import Row, new_parser, new_row, report, shared_data
 
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.extraction.fast.scan import NEWEST_VERSION
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.filters.page_language import PageLanguage, PageLanguageConfig
-from tokenmill.values import Place
 
 HERE = Path(__file__).resolve().parent
 OURS = ("trafilatura", "fast", "resiliparse", "article", "best")

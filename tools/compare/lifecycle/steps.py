@@ -36,7 +36,7 @@ from tools.compare.lifecycle.judges import (
 )
 from tools.lib.runs import job_spec, write_yaml
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.loading import folder_of, tokenizer_of
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
@@ -61,8 +61,8 @@ _LAYOUTS: Mapping[str, Mapping[str, Any]] = {
 }
 
 
-def _open(place: str) -> checkpoint.Checkpoint:
-    return checkpoint.open_folder(folder_of(place, "checkpoint"))
+def _open(place: str) -> tensor_files.Checkpoint:
+    return tensor_files.open_folder(folder_of(place, "checkpoint"))
 
 
 def _read_metrics(run: Path, job: str) -> list[dict[str, Any]]:

@@ -30,8 +30,8 @@ from tools.lib.runs import (
 )
 from tools.lib.wheel import install
 
-from tokenmill import checkpoint
-from tokenmill.config import load_yaml
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.run_folder.reading import folders_of
 
 EXAMPLE = ROOT / "tests/examples/own_ideas"
@@ -105,9 +105,9 @@ class Lab:
         """The files of a job of a run."""
         return output_files(folders_of(str(self.work / name))[job])
 
-    def checkpoint(self, name: str) -> checkpoint.Checkpoint:
+    def checkpoint(self, name: str) -> tensor_files.Checkpoint:
         """The last checkpoint of a run."""
-        return checkpoint.Checkpoint(str(self.outputs(name, "train")["checkpoint/index.json"]))
+        return tensor_files.Checkpoint(str(self.outputs(name, "train")["checkpoint/index.json"]))
 
     def records(self, name: str, job: str, file: str) -> list[dict[str, Any]]:
         """The lines of an output."""

@@ -18,8 +18,9 @@ from tools.lib import reward_forms
 from tools.lib.alignment_jobs import files, metrics_of, run_job, write_rows
 from tools.lib.program import new_parser, new_row, report, work_folder
 
-from tokenmill import checkpoint, values
 from tokenmill.alignment.examples import Answer, Example
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import values
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 
@@ -43,11 +44,12 @@ def write_inputs(folder: Path, case: str) -> dict[str, Any]:
     sizes = preset("test", 320)
     torch.manual_seed(0)
     boxes = {
-        f"model.{name}": checkpoint.Box.whole(each) for name, each in Transformer(sizes).state_dict().items()
+        f"model.{name}": tensor_files.Box.whole(each)
+        for name, each in Transformer(sizes).state_dict().items()
     }
     url = str(folder / "model")
-    state = checkpoint.State(step=0, consumed_tokens=0, model=values.plain(sizes), extra={})
-    checkpoint.write_index(url, state, [checkpoint.write_shard(url, 0, boxes)])
+    state = tensor_files.State(step=0, consumed_tokens=0, model=values.plain(sizes), extra={})
+    tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     rows = write_rows(folder / "rows.jsonl", reward_forms.build_rows(case))
     options = {"kind": "prompts", "heldout_share": 0, "as_chat": case != "texts"}
     prepared = run_job("prepare", options, folder / "examples", rows=rows, tokenizer=tokenizer)

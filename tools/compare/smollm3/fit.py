@@ -18,8 +18,9 @@ from tools.null_cuda import cases_alignment, one_rank, worker
 from tools.null_cuda.cases import CASES, Case, Rows, within_plan
 from tools.null_cuda.device import counting
 
-from tokenmill import recipes, values
+from tokenmill import recipes
 from tokenmill.alignment import loop
+from tokenmill.config import values
 from tokenmill.kernels.checking.verdicts import CheckVerdict, forcing_checks
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Recipe

@@ -48,7 +48,8 @@ from tools.compare.verdicts.truth import measure_right, pretrain
 from tools.lib.alignment_jobs import Files, files, run_task, write_rows
 from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
 
-from tokenmill import checkpoint, values
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import values
 from tokenmill.errors import TokenmillError
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.transformer_config import TransformerConfig
@@ -177,7 +178,7 @@ def plan_published(seed: int, case: str) -> Trial:
     return Trial(name=name, method=method, case=case, options=options, rows=rows, test=test)
 
 
-def train(trial: Trial, base: Path, folder: Path) -> checkpoint.Checkpoint:
+def train(trial: Trial, base: Path, folder: Path) -> tensor_files.Checkpoint:
     """Run the jobs of a trial's recipe, each as one shard, and return the result."""
     rows_input, trainer = RECIPES[trial.method]
     paths = {"model": base}
@@ -196,10 +197,10 @@ def train(trial: Trial, base: Path, folder: Path) -> checkpoint.Checkpoint:
         known |= {f"{job.name}.{port}": each for port, each in run_task(job.entry, job.config, task).items()}
         if job.name == trainer:
             break
-    return checkpoint.open_pieces(known[f"{trainer}.checkpoint"])
+    return tensor_files.open_pieces(known[f"{trainer}.checkpoint"])
 
 
-def export(result: checkpoint.Checkpoint, tokenizer: Any, folder: Path) -> None:
+def export(result: tensor_files.Checkpoint, tokenizer: Any, folder: Path) -> None:
     """Write a result as a Hugging Face folder."""
     tokenizer.save_pretrained(folder)
     config = values.build(TransformerConfig, result.state.model, "model")

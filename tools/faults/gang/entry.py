@@ -9,8 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import State
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import State
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
@@ -72,7 +73,7 @@ class Holder:
         write_index(folder_url, state, shards)
 
 
-write_index = checkpoint.write_index
+write_index = tensor_files.write_index
 
 
 def hold_url(job_url: str, step: int) -> str:
@@ -83,5 +84,5 @@ def hold_url(job_url: str, step: int) -> str:
 def run(config: Config, task: Task) -> None:
     """Entry: train, and wait to be disturbed."""
     holder = Holder(task, config.holds)
-    checkpoint.write_index = holder.slow_index  # in this process, which lives for this attempt
+    tensor_files.write_index = holder.slow_index  # in this process, which lives for this attempt
     train(config.trainer, task, holder)

@@ -17,11 +17,11 @@ from tools.lib import alignment_jobs as jobs
 from tools.lib.parity_runs import gpu_paths
 from tools.lib.program import Row, format_row, new_row, report, work_folder
 
-from tokenmill import checkpoint
 from tokenmill.alignment.configs import LoraConfig, TuningConfig
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import Role
+from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import folder_of, lone_world
 from tokenmill.kernels.checking.fast_paths import in_plain_mode
@@ -72,7 +72,7 @@ def _open_model(size: str, method: str) -> Iterator[tuple[ExampleModel, Tokenize
     folder = Path(folder_of(f"HuggingFaceTB/SmolLM2-{size}-Instruct", "checkpoint"))
     role = Role(learns=True, lora=LoraConfig(rank=16) if method == "lora" else None)
     with work_folder() as work, gpu_paths():
-        source = checkpoint.open_pieces(
+        source = tensor_files.open_pieces(
             jobs.run_job(_IMPORT, {}, work, model=jobs.files(folder))["checkpoint"]
         )
         options = TuningConfig(device="cpu", dtype="bfloat16")

@@ -40,7 +40,8 @@ from tools.lib.runs import (
     wait_until,
 )
 
-from tokenmill import checkpoint, recipes
+from tokenmill import recipes
+from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.ledger import JobFolder
@@ -161,23 +162,23 @@ def judge(run: Run, code: int, output: str) -> None:
 
 def check_checkpoints(run: Run, *, min_count: int) -> None:
     """Read every checkpoint that a reader would take for one."""
-    steps = checkpoint.list_steps(run.job.at("progress"))
+    steps = tensor_files.list_steps(run.job.at("progress"))
     run.expect(len(steps) >= min_count, f"checkpoints of steps {steps}")
     for step in steps:
         try:
-            checkpoint.open_folder(checkpoint.step_folder(run.job.at("progress"), step)).verify()
+            tensor_files.open_folder(tensor_files.step_folder(run.job.at("progress"), step)).verify()
         except TokenmillError as error:
             run.expect(False, f"step {step}: {error}")
 
 
 def prepare(run: Run, reference: Run, stack: contextlib.ExitStack) -> None:
     """Set up the case's fault in its folder."""
-    saved = checkpoint.step_folder(reference.job.at("progress"), STEPS)
+    saved = tensor_files.step_folder(reference.job.at("progress"), STEPS)
     if run.case.act == "small_disk":
         size = sum(path.stat().st_size for path in Path(saved).iterdir())
         stack.enter_context(small_disk(Path(run.job.at("progress")), int(1.5 * size)))
     if run.case.act == "foreign_checkpoint":
-        shutil.copytree(saved, checkpoint.step_folder(run.job.at("progress"), STEPS))
+        shutil.copytree(saved, tensor_files.step_folder(run.job.at("progress"), STEPS))
     if run.case.act in ("lost_shard", "cut_shard"):
         code, output, _ = run.start()
         run.expect(code == 1 and "killed" in output, f"the run was not interrupted: {output[-300:]}")
@@ -248,7 +249,7 @@ def run_all(chosen: Sequence[Case], work: Path, *, show: bool) -> list[Row]:
     code, output, _ = reference.start()
     if code:
         sys.exit(f"error: the run without faults ended with {code}: {output}")
-    shutil.copytree(checkpoint.step_folder(reference.job.at("progress"), STEPS), work / "checkpoint")
+    shutil.copytree(tensor_files.step_folder(reference.job.at("progress"), STEPS), work / "checkpoint")
     rows = []
     for number, case in enumerate(chosen):
         if case.act == "small_disk" and os.geteuid() != 0:

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.recipes.loading import find_recipe, recipe_of_values
 from tokenmill.tokens.foreign import Declaration
 from tokenmill.tokens.megatron import write_index
@@ -106,13 +106,13 @@ def _multiply_aliases(num_bytes: int) -> bytes:
 
 def yaml(folder: Path) -> Target:
     """A text as a YAML file, and as ``--set``."""
-    values = config.parse_yaml("a: {b: [{kind: c}, 2]}", "example")
+    values = yaml_values.parse_yaml("a: {b: [{kind: c}, 2]}", "example")
 
     def parse(data: bytes) -> None:
         text = data.decode(errors="surrogateescape")  # as Python decodes arguments
-        config.override(values, [text if "=" in text else f"a={text}"])
+        yaml_values.override(values, [text if "=" in text else f"a={text}"])
         if "=" not in text:
-            config.parse_yaml(text, "example")
+            yaml_values.parse_yaml(text, "example")
 
     return Target(
         parse=parse,
@@ -128,8 +128,8 @@ def recipes(folder: Path) -> Target:
 
     def parse(data: bytes) -> None:
         text = data.decode(errors="replace").replace("NaN", ".nan").replace("Infinity", ".inf")
-        recipe_of_values(config.parse_yaml(text, "example"), need_inputs=False)
+        recipe_of_values(yaml_values.parse_yaml(text, "example"), need_inputs=False)
 
-    mappings = [config.load_yaml(find_recipe(name)).mapping for name in ("web", "quickstart")]
+    mappings = [yaml_values.load_yaml(find_recipe(name)).mapping for name in ("web", "quickstart")]
     examples = [json.dumps(mapping).encode() for mapping in mappings]
     return Target(parse=parse, examples=examples, fragments=_YAML, may_refuse=True, is_json=True)

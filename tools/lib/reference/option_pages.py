@@ -13,11 +13,11 @@ from typing import Any
 
 from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 
+from tokenmill.config.values import load_entry
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.editing.docstrings import summarize
 from tokenmill.editing.keys import describe_type, format_default
 from tokenmill.recipes.keys.schema import Schema
-from tokenmill.values import load_entry
 
 _LEGEND = "A key without a default must be given."
 _INTRODUCTIONS = {

@@ -11,6 +11,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import moved
+from tokenmill.config.values import load_entry
 from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
@@ -21,7 +22,6 @@ from tokenmill.recipes.new_tokens import NewTokensConfig
 from tokenmill.recipes.sweep.section import SweepOptions
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
-from tokenmill.values import load_entry
 
 _DRAFT = "http://json-schema.org/draft-07/schema#"  # the newest that all YAML editors read
 _DEFINES_ENTRY = re.compile(r"^def run\w*\(\s*\w+: [\w.\"]+,\s*\w+: Task,?\s*\)", re.MULTILINE)

@@ -19,9 +19,10 @@ from tools.null_cuda import compute
 from tools.null_cuda.trials.catalogue import SETUPS
 from tools.null_cuda.trials.injection import Fault, Injector
 
-from tokenmill import checkpoint, values
 from tokenmill.alignment.examples import SPLITS, Answer, Example, open_output
-from tokenmill.checkpoint import Box, State
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, State
+from tokenmill.config import values
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
 from tokenmill.inference.generation.batching import Batcher, TextRequest
@@ -115,7 +116,7 @@ def _write_model(run: Run, folder: Path) -> Files:
     boxes = {f"model.{name}": Box.whole(value) for name, value in model.state_dict().items()}
     extra = {"tokenizer_sha256": _tokenizer().sha256, "config": {"seq_len": 128}}
     state = State(step=0, consumed_tokens=0, model=values.plain(model.config), extra=extra)
-    checkpoint.write_index(str(folder), state, [checkpoint.write_shard(str(folder), 0, boxes)])
+    tensor_files.write_index(str(folder), state, [tensor_files.write_shard(str(folder), 0, boxes)])
     return files(folder)
 
 
@@ -138,7 +139,9 @@ def _serve(run: Run, task: Task, options: dict[str, Any]) -> list[float]:
     config = resolve_engine(config, task.local_rank)
     device = torch.device(config.device)
     with connect(task, Mesh(tp=run.num_ranks), device, timeout_seconds=_TIMEOUT_SECONDS) as world:
-        engine = checkpoint_engine(checkpoint.open_pieces(task.inputs("checkpoint")), config, world, where="")
+        engine = checkpoint_engine(
+            tensor_files.open_pieces(task.inputs("checkpoint")), config, world, where=""
+        )
         with Batcher(engine) as batcher:
             prompts = tuple(range(5, 17)), (20, 10)  # paged attention would take a short prompt too
             texts = [batcher.add(TextRequest(name="", ids=x, max_new_tokens=3, num_top=0)) for x in prompts]

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from tokenmill import paths
 from tokenmill.listing.split_names import find_split, find_untrained
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.alignment.examples import max_tokens_of
+from tokenmill.config.values import plain
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import changed_model, continued_model
 from tokenmill.models.huggingface.variants import has_text_part
@@ -13,7 +14,6 @@ from tokenmill.models.stored import StoredModel, find_model, read_any_config, re
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
-from tokenmill.values import plain
 
 __all__ = ["importer_of", "max_tokens_at", "sizes_at"]
 

@@ -34,11 +34,11 @@ from tokenmill.alignment.preferences.losses import (
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE
 from tokenmill.alignment.weights import Role
+from tokenmill.config.values import changed, check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
-from tokenmill.values import changed, check_range
 
 __all__ = ["DpoConfig", "run"]
 

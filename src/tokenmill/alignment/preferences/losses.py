@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
-from tokenmill.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.values import ByName
 from tokenmill.errors import ConfigError
-from tokenmill.values import ByName
 
 __all__ = ["CustomPreferenceLoss", "PreferenceLoss", "Side", "agreement", "kto"]
 

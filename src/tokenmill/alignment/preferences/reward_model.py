@@ -19,11 +19,11 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.preferences.losses import agreement, bradley_terry
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
+from tokenmill.config.values import check_range
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.special import SpecialTokens
-from tokenmill.values import check_range
 
 __all__ = ["RewardModelConfig", "run", "scored_at_end"]
 

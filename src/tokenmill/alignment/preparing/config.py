@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill.alignment.examples import Kind
+from tokenmill.config.values import added, check_range
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from tokenmill import paths
 from tokenmill.alignment.heldout.files import RowFiles
 from tokenmill.alignment.heldout.fingerprints import Array
 from tokenmill.alignment.heldout.survey import MAX_PARTS, gather
 from tokenmill.alignment.preparing.config import PrepareConfig
+from tokenmill.config.values import unknown
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.dedup.clusters.stages import Letters, SharedStages, StageMail
 from tokenmill.data.readers import Account
@@ -25,9 +25,9 @@ from tokenmill.listing.split_names import find_untrained
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files, open_job_folder
+from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.shuffling import key_of
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import paths
 from tokenmill.alignment.examples import Example, GroupedExample
 from tokenmill.alignment.heldout.files import RowFiles
 from tokenmill.alignment.heldout.groups import HeldoutAmount, RowSide, find_side
@@ -31,6 +30,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.models.tuning import HISTORY_REVISION, SOURCES_REVISION
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row, renamed
 from tokenmill.tokens.tokenizer import Tokenizer
 

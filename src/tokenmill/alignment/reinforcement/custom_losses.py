@@ -5,9 +5,9 @@ from typing import Annotated, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from tokenmill.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.values import ByName
 from tokenmill.errors import ConfigError
-from tokenmill.values import ByName
 
 __all__ = ["PolicyLoss", "PolicySample"]
 

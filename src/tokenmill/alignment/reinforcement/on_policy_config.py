@@ -19,11 +19,11 @@ from tokenmill.alignment.reinforcement.rewards import (
     name_terms,
 )
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.inference.vllm_config import MIN_TEMPERATURE
 from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.training.option_effects import execution, fixed, measurement
-from tokenmill.values import added, changed, check_range
 
 __all__ = ["OnPolicyConfig", "RolloutOptions"]
 

@@ -43,7 +43,8 @@ from tokenmill.alignment.reinforcement.reward_trial import Row, read_example_row
 from tokenmill.alignment.reinforcement.right_answers import has_column, read_right_answers
 from tokenmill.alignment.session import Session
 from tokenmill.alignment.weights import Role
-from tokenmill.custom import add_module_folder, import_custom
+from tokenmill.config.custom import add_module_folder, import_custom
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT, GradedAnswer, check_judge, judge
 from tokenmill.evaluation.grading.program_tests import LAYOUTS
@@ -64,7 +65,6 @@ from tokenmill.parallel.parts import divide
 from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.parallel_model import evaluation_mode
-from tokenmill.values import added, check_range
 
 __all__ = [
     "MODEL_INPUT",

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Self
 
-from tokenmill import checkpoint, storage, values
+from tokenmill import storage
 from tokenmill.alignment.configs import INPUTS, ModelOptions
 from tokenmill.alignment.examples import Example, max_tokens_of
 from tokenmill.alignment.loop import write_model
@@ -32,6 +32,8 @@ from tokenmill.alignment.reinforcement.rewards import MODEL_INPUT, TOKENIZER_INP
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_part
 from tokenmill.alignment.reinforcement.vllm_sampler import check_vllm, estimate_vllm, sample_with_vllm
 from tokenmill.alignment.session import Session, load_dated_tokenizer
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config import values
 from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.executors.planning.estimate import (
@@ -66,7 +68,7 @@ _CHECK_SECONDS = 10.0
 """Time between two checks by a waiting trainer of whether its samplers have failed."""
 _SamplePart = Callable[[SampleRequest, int], list[Example]]
 """A policy that answers a part of a request, given by its number."""
-_LoadPolicy = Callable[[checkpoint.Checkpoint], _SamplePart]
+_LoadPolicy = Callable[[tensor_files.Checkpoint], _SamplePart]
 
 
 def _pause(waited_seconds: float) -> None:
@@ -139,9 +141,9 @@ class RolloutQueue:
 
     def ask(self, policy: ExampleModel, version: int, requests: Mapping[int, SampleRequest]) -> None:
         """Publish the policy and the requests of some steps, but for those of an earlier attempt."""
-        folder, url = self._folder, checkpoint.step_folder(self._folder.policies, version)
+        folder, url = self._folder, tensor_files.step_folder(self._folder.policies, version)
         new = self._session.on_first(lambda: [step for step in requests if folder.missing(step)])
-        published = self._session.on_first(lambda: checkpoint.list_steps(folder.policies))
+        published = self._session.on_first(lambda: tensor_files.list_steps(folder.policies))
         if new and version not in published:
             with self._session.task.doing("publishing", f"the export of the policy of step {version}"):
                 write_model(self._session, policy, url, version)
@@ -191,9 +193,9 @@ class RolloutQueue:
         parts = [storage.read_bytes(folder.answers(step, part)) for part in range(options.num_parts)]
         examples = [Example.parse(line) for part in parts for line in part.splitlines()]
         storage.remove(folder.request(step))
-        for version in checkpoint.list_steps(folder.policies, complete=False):
+        for version in tensor_files.list_steps(folder.policies, complete=False):
             if version < step - options.max_staleness:
-                checkpoint.remove(checkpoint.step_folder(folder.policies, version))
+                tensor_files.remove(tensor_files.step_folder(folder.policies, version))
         version = min(example.columns[_VERSION] for example in examples)
         columns = [{key: each.columns[key] for key in each.columns.keys() - {_VERSION}} for each in examples]
         return [replace(each, columns=own) for each, own in zip(examples, columns, strict=True)], version
@@ -319,7 +321,7 @@ def _open_engine(training: OnPolicyConfig, task: Task, tokenizer: Tokenizer | No
     num_parts = training.rollouts.num_parts
     check = EngineCheck(task, is_wanted=training.check_first_step)
 
-    def load(source: checkpoint.Checkpoint) -> _SamplePart:
+    def load(source: tensor_files.Checkpoint) -> _SamplePart:
         engine = Engine.from_checkpoint(source, options)
         model = engine.model
         turn_off(check.run(engine, model.layout.model))
@@ -335,7 +337,7 @@ def _open_vllm(
 ) -> Iterator[_LoadPolicy]:
     seq_len = max_tokens_of([piece.url for piece in task.inputs("examples")]) + training.max_answer_tokens
 
-    def answer(source: checkpoint.Checkpoint, request: SampleRequest, part: int) -> list[Example]:
+    def answer(source: tensor_files.Checkpoint, request: SampleRequest, part: int) -> list[Example]:
         numbers = range(*divide(len(request.prompts), training.rollouts.num_parts, part))
         return sample_with_vllm(server, source, request, numbers, tokenizer)
 
@@ -403,7 +405,7 @@ class _Sampler:
             version = request.pop("version")
             if version not in self._policies:
                 self._policies.clear()
-                source = checkpoint.open_folder(checkpoint.step_folder(folder.policies, version))
+                source = tensor_files.open_folder(tensor_files.step_folder(folder.policies, version))
                 self._policies[version] = self._load(source)
             wanted = replace(SampleRequest(**request), environment=self._environment)
             sampled = self._policies[version](wanted, part)  # vLLM reads the policy's files only now

@@ -9,14 +9,14 @@ from pathlib import PurePath
 
 import torch
 
-from tokenmill import system
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.planning.fit import gib
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
 from tokenmill.alignment.reinforcement.multi_turn.episode_pool import Turn
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, run_episodes
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.base import system
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError, EndpointError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,

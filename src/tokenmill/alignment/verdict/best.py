@@ -4,10 +4,11 @@ import shutil
 from collections.abc import Collection
 from dataclasses import replace
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import write_weights
-from tokenmill.checkpoint_index import has_index
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import has_index
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
@@ -30,7 +31,7 @@ def save_best(task: Task, updater: Updater, step: int, kept_steps: Collection[in
         kept = {_name(each) for each in (0, step, *kept_steps)}
         for name in storage.list_names(task.progress_url):
             if name.startswith(_PREFIX) and name not in kept:
-                checkpoint.remove(storage.join(task.progress_url, name))
+                tensor_files.remove(storage.join(task.progress_url, name))
 
 
 def copy_best(task: Task, checkpoint_url: str, step: int) -> bool:
@@ -38,7 +39,7 @@ def copy_best(task: Task, checkpoint_url: str, step: int) -> bool:
     writer = find_job(checkpoint_url, JobFolder(task.job_url))
     if writer is None or not has_index(writer.at("progress", _name(step))):
         return False
-    files = checkpoint.open_folder(writer.at("progress", _name(step))).files
+    files = tensor_files.open_folder(writer.at("progress", _name(step))).files
     for name, url in reversed(files.items()):  # the index comes last
         target = storage.join(task.progress_url, _name(step), name)
         storage.remove(target)  # that of an earlier attempt
@@ -49,12 +50,12 @@ def copy_best(task: Task, checkpoint_url: str, step: int) -> bool:
 
 def is_saved(task: Task, step: int) -> bool:
     """Return whether ``save_best`` has written all weights of a step."""
-    return storage.exists(storage.join(task.progress_url, _name(step), checkpoint.INDEX_NAME))
+    return storage.exists(storage.join(task.progress_url, _name(step), tensor_files.INDEX_NAME))
 
 
 def load_best(task: Task, updater: Updater, step: int) -> None:
     """Give the model the weights that ``save_best`` wrote after a step. A collective."""
-    opened = checkpoint.open_folder(storage.join(task.progress_url, _name(step)))
+    opened = tensor_files.open_folder(storage.join(task.progress_url, _name(step)))
     load(opened, [replace(item, name=f"model.{item.name}") for item in _list_weights(updater)])
     updater.share_weights()
 

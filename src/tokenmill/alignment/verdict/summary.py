@@ -15,13 +15,13 @@ from tokenmill.alignment.verdict.wording import (
     format_interval,
     list_doubts,
 )
-from tokenmill.checkpoint import State
+from tokenmill.checkpoint.tensor_files import State
+from tokenmill.config.values import plain
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -4,8 +4,8 @@ import contextlib
 from collections.abc import Iterator
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index
-from tokenmill.checkpoint_sources import SourceReader
+from tokenmill.checkpoint.index import INDEX_NAME, read_index
+from tokenmill.checkpoint.sources import SourceReader
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.reading import folders_of
 

@@ -28,6 +28,7 @@ from tokenmill.api.placement import (
     save_placement,
 )
 from tokenmill.backends.stopping import interruptible
+from tokenmill.base.system import count_cores
 from tokenmill.errors import ConfigError, FormatError, IdentityError, JobError, StorageError, TokenmillError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.driver_lock import lock_run
@@ -36,7 +37,6 @@ from tokenmill.executors.control.trust import TRUST_OPTION, require_consent
 from tokenmill.executors.launch import Executor, is_queued
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html import units
-from tokenmill.object_store.beneath import LinkError
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.passes.folders import PassFolder, check_writable, list_passes, name_pass
 from tokenmill.operations.passes.steps import (
@@ -61,7 +61,7 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import list_job_folders
-from tokenmill.system import count_cores
+from tokenmill.storage.beneath import LinkError
 
 __all__: list[str] = []
 

@@ -8,9 +8,10 @@ import shlex
 import sys
 from dataclasses import asdict, dataclass, replace
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.base.installer import upgrade_hint
+from tokenmill.config import yaml_values
 from tokenmill.errors import VersionError
-from tokenmill.installer import upgrade_hint
 
 __all__: list[str] = []
 
@@ -47,7 +48,7 @@ def recall_options(new_url: str, given: SavedRepeat) -> SavedRepeat:
             got=str(stored["format"]),
             fix=upgrade_hint(),
         )
-    saved = config.build(SavedRepeat, stored, url)
+    saved = yaml_values.build(SavedRepeat, stored, url)
     options = given
     recalled = []
     if saved.overrides and not given.overrides:

@@ -18,7 +18,7 @@ from tokenmill.api.resuming.extension import (
     spell_changes,
 )
 from tokenmill.api.resuming.obstacles import find_obstacle
-from tokenmill.checkpoint_index import NEWEST_NAME, known_steps, step_folder
+from tokenmill.checkpoint.index import NEWEST_NAME, known_steps, step_folder
 from tokenmill.errors import ConfigError, FormatError, StorageError
 from tokenmill.executors.control.trust import is_at_terminal
 from tokenmill.inputs.checkpoint_names import find_step

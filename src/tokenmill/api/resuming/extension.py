@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill import config
 from tokenmill.alignment.configs import TuningConfig
-from tokenmill.checkpoint_index import SCHEDULE_COUNTER, State
+from tokenmill.checkpoint.index import SCHEDULE_COUNTER, State
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import NOT_SET, SavedStep, TrainingHistory, compare_options
@@ -44,7 +44,7 @@ class _Course:
 
 def build_config(job: Job) -> Any:
     """Return a job's config as its entry gets it."""
-    return config.build(config.load_entry(job.entry)[1], job.config, f"job {job.name}")
+    return yaml_values.build(yaml_values.load_entry(job.entry)[1], job.config, f"job {job.name}")
 
 
 def select_loop_options(job: Job) -> LoopOptions | None:
@@ -112,7 +112,7 @@ def spell_changes(earlier: Job, job: Job) -> list[str]:
             full_key = (
                 f"jobs.{job.name}.{key}" if key == "resources.tasks" else f"jobs.{job.name}.config.{key}"
             )
-            words += ["--set", config.Override.from_value(full_key, value)]
+            words += ["--set", yaml_values.Override.from_value(full_key, value)]
     return words
 
 
@@ -134,7 +134,9 @@ def _predict_pretraining(job: Job, options: TrainerConfig, state: State, earlier
     if isinstance(built, ContinuedConfig):
         before = build_config(earlier)
         if built.num_tokens and built.num_tokens != before.num_tokens:
-            chosen["num_steps"] = config.build(TrainerConfig, chosen, "").batches.num_steps(built.num_tokens)
+            chosen["num_steps"] = yaml_values.build(TrainerConfig, chosen, "").batches.num_steps(
+                built.num_tokens
+            )
         elif built.num_passes != before.num_passes:
             chosen["num_steps"] = math.ceil(chosen["num_steps"] * built.num_passes / before.num_passes)
     if isinstance(built, ContinuedConfig) or SIZE_INPUT in job.inputs:

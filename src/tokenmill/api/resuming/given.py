@@ -7,9 +7,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.changes import predict_continued_step, shorten
 from tokenmill.api.resuming.extension import build_config, describe_jump, select_loop_options
-from tokenmill.checkpoint_index import INDEX_NAME, State, read_index, state_of
-from tokenmill.config import Override
-from tokenmill.differences import find_differences, flatten, join_keys
+from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
+from tokenmill.config.differences import find_differences, flatten, join_keys
+from tokenmill.config.values import plain
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.models.continued import changed_model, without_origin
 from tokenmill.models.presets import preset
@@ -31,7 +32,6 @@ from tokenmill.training.continued import ContinuedConfig
 from tokenmill.training.option_effects import find_effect, list_execution_options
 from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from tokenmill.api.resuming.extension import build_config
-from tokenmill.config import Override
+from tokenmill.config.yaml_values import Override
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.option_effects import find_effect

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from submitit.core.utils import FailedSubmissionError, JobPaths
 
 from tokenmill.api.submitit.parameters import CallRequest
-from tokenmill.child_python import same_path_command
-from tokenmill.environment import variables
+from tokenmill.base.child_python import same_path_command
+from tokenmill.base.environment import variables
 from tokenmill.mapping.submitit.job_files import JobFiles
 
 __all__: list[str] = []

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
-from tokenmill.quantities import parse_duration
 
 __all__: list[str] = []
 

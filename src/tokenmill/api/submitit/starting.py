@@ -23,7 +23,7 @@ from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.submitit.groups import JOB_IDS, CallGroup
 from tokenmill.api.submitting import load_script, start_script
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site, site_file_values

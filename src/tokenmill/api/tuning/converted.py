@@ -8,7 +8,7 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reading import read_run
 
 if TYPE_CHECKING:
-    from tokenmill.checkpoint_index import State
+    from tokenmill.checkpoint.index import State
     from tokenmill.models.tuning import Tuning
 
 __all__: list[str] = []

@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tokenmill import config, storage
+from tokenmill import storage
 from tokenmill.api.options import print_warning
+from tokenmill.config import yaml_values
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import needs_pin
@@ -137,7 +138,7 @@ def _check_job(node: Node, tokenizer: "Tokenizer", earlier: "Tuning", warn: Call
     from tokenmill.inference.trained_prompt import describe_other_prompt, read_defaults
 
     job = node.job
-    options = config.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
+    options = yaml_values.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
     files = input_files(node.sources["rows"], "rows")
     is_sample = sum(file.num_bytes for file in files) > _MAX_BYTES
     if is_sample:

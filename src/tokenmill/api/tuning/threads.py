@@ -9,9 +9,11 @@ import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from tokenmill import config, recipes, storage, system
+from tokenmill import recipes, storage
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.environment import variable
+from tokenmill.base import system
+from tokenmill.base.environment import variable
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
 from tokenmill.recipes.keys.written import find_origin, has_value, is_overridden
@@ -36,7 +38,7 @@ def choose_threads(recipe: Recipe, run_dir: str, command: SavedCommand, num_core
     if not any(map(_is_cpu_tuning, recipe.jobs)):
         return recipe
     text = command.text or storage.read_text(recipes.find_recipe(command.recipe))
-    values = config.parse_yaml(text, command.recipe)
+    values = yaml_values.parse_yaml(text, command.recipe)
     overrides = expand_overrides(values, command.overrides)
     written = preview_overrides(values, overrides).mapping.get("jobs", {})
     with contextlib.suppress(ConfigError):  # a reference may name a value that only a sweep gives

@@ -19,7 +19,7 @@ import time
 from collections.abc import Sequence
 from functools import cached_property, partial
 
-from tokenmill import storage, system
+from tokenmill import storage
 from tokenmill.backends.mpi.start import (
     REFUSED,
     START_SECONDS,
@@ -31,6 +31,7 @@ from tokenmill.backends.mpi.start import (
     start_fix,
 )
 from tokenmill.backends.stopping import record_killed, wait_for_stop
+from tokenmill.base import system
 from tokenmill.errors import GangError, SubmissionError
 from tokenmill.executors.entry_process import divide_cores, limit_threads
 from tokenmill.executors.launch import Launch, record_intent
@@ -38,8 +39,8 @@ from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
 from tokenmill.html.units import counted
-from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.storage.beneath import open_unless_link
 
 __all__ = ["MpiExecutor"]
 

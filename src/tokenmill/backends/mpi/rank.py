@@ -25,7 +25,7 @@ import numpy as np
 from tokenmill import storage
 from tokenmill.backends.mpi.start import REFUSED, START_SECONDS, STARTED
 from tokenmill.backends.mpi.world import MpiWorld, check_world
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import GangError, MissingExtraError, TokenmillError
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.entry_process import empty_stdin

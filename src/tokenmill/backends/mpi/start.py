@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.child_python import python_command, same_path_command
-from tokenmill.environment import variable
+from tokenmill.base.child_python import python_command, same_path_command
+from tokenmill.base.environment import variable
+from tokenmill.base.installer import extra_hint
 from tokenmill.errors import MissingExtraError, SubmissionError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.machine_gpus import CORES_PER_GPU
 from tokenmill.executors.worker import allocated_tasks
-from tokenmill.installer import extra_hint
 from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["MpiLauncher"]

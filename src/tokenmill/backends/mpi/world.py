@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.backends.mpi.start import PMI, start_fix
+from tokenmill.base.installer import extra_hint
 from tokenmill.errors import GangError, WorldError
-from tokenmill.installer import extra_hint
 from tokenmill.run_folder.task.world import Bytes, TaskWorld, timeout_error
 
 __all__: list[str] = []

@@ -10,9 +10,10 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from tokenmill import storage, system
+from tokenmill import storage
 from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
 from tokenmill.backends.pool.standby import ShardWatch
+from tokenmill.base import system
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition
@@ -24,11 +25,11 @@ from tokenmill.executors.leasing import (
     ShardLeases,
 )
 from tokenmill.executors.stop import Stop
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.files.layout import PER_GROUP
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, HeldShard, is_suspect
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__: list[str] = []
 

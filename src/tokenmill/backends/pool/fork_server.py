@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tokenmill import storage, system
+from tokenmill import storage
 from tokenmill.backends.pool.preload import (
     choose_family,
     find_fork_hazard,
@@ -27,7 +27,8 @@ from tokenmill.backends.pool.preload import (
     preload_inputs,
     preload_torch,
 )
-from tokenmill.environment import set_defaults, variables
+from tokenmill.base import system
+from tokenmill.base.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import names_in_main, start_process
 from tokenmill.executors.worker import load_secrets

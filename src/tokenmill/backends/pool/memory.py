@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection
 
-from tokenmill import system
+from tokenmill.base import system
 
 __all__: list[str] = []
 

@@ -17,9 +17,11 @@ import warnings
 from collections.abc import Iterable, Iterator
 from typing import NoReturn
 
-from tokenmill import storage, system, values
-from tokenmill.deferred import defer_dataclass_methods
-from tokenmill.environment import variables
+from tokenmill import storage
+from tokenmill.base import system
+from tokenmill.base.deferred import defer_dataclass_methods
+from tokenmill.base.environment import variables
+from tokenmill.config import values
 from tokenmill.executors.frozen.modules import list_code_names
 from tokenmill.listing.input_files import InputFile
 from tokenmill.native import ahead

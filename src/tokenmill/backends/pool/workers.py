@@ -12,13 +12,14 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill import storage, system
+from tokenmill import storage
 from tokenmill.backends.pool.agent import PoolAgent
 from tokenmill.backends.pool.link import Order, PoolState, WorkerLink
 from tokenmill.backends.pool.memory import MemoryWatch
 from tokenmill.backends.pool.preload import exit_task, fork
 from tokenmill.backends.pool.task import PoolMember
-from tokenmill.environment import variable
+from tokenmill.base import system
+from tokenmill.base.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, mark_unread_once
@@ -27,13 +28,13 @@ from tokenmill.executors.leasing import await_plan
 from tokenmill.executors.machine_gpus import GpuIds
 from tokenmill.executors.stop import Stop
 from tokenmill.native.folders import use_node_caches
-from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.leases import Heartbeat
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folds_early
 from tokenmill.run_folder.quota.journals import JournalWriter
 from tokenmill.run_folder.task.clock import AwakeClock
+from tokenmill.storage.beneath import open_unless_link
 
 __all__: list[str] = []
 

@@ -28,8 +28,8 @@ from tokenmill.backends.slurm.scripts.script import (
     header_line,
     setup_lines,
 )
-from tokenmill.child_python import python_command
-from tokenmill.environment import variable
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.outage import SchedulerOutage
@@ -40,7 +40,6 @@ from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.episodes import WaitEpisode
-from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
 from tokenmill.run_folder.files.paths import is_run
@@ -48,6 +47,7 @@ from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import excused_jobs, folders_of, read_run
+from tokenmill.storage.sharing import user_name
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 

@@ -12,11 +12,11 @@ from tokenmill.api.model_options import TextOptions
 from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
+from tokenmill.config.values import nearest, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html.units import counted
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.tokens.chat.messages import template_options
-from tokenmill.values import nearest, unknown
 
 __all__ = ["COMMANDS", "SETTINGS", "handle_input", "is_command", "is_open_block"]
 

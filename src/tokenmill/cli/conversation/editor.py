@@ -22,9 +22,9 @@ from prompt_toolkit.output.vt100 import Vt100_Output
 from prompt_toolkit.shortcuts import CompleteStyle
 from prompt_toolkit.utils import is_dumb_terminal
 
+from tokenmill.base.environment import variable
 from tokenmill.cli.conversation.commands import COMMANDS, SETTINGS, is_command, is_open_block
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.environment import variable
 
 __all__ = ["open_editor"]
 

@@ -24,8 +24,8 @@ from tokenmill.cli.parsing.vocabulary import (
     STEP_OPTION,
     Advice,
 )
+from tokenmill.config.values import is_opposite
 from tokenmill.errors import ConfigError
-from tokenmill.values import is_opposite
 
 __all__: list[str] = []
 

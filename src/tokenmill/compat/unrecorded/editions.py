@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun_trainings
-from tokenmill.config import Override, Values
+from tokenmill.config.yaml_values import Override, Values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults

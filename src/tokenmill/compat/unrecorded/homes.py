@@ -4,8 +4,8 @@ import contextlib
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.object_store.names import JOB_YAML
 from tokenmill.run_folder.files.paths import list_folder_names, locate_job_folder, split_job_url
+from tokenmill.storage.names import JOB_YAML
 
 __all__: list[str] = []
 

@@ -4,9 +4,9 @@ import json
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.object_store.names import JOB_YAML
 from tokenmill.run_folder.files.paths import is_job, locate_run_file
 from tokenmill.run_folder.record.fields import EarlierJob, RunRecord, RunSoftware
+from tokenmill.storage.names import JOB_YAML
 
 __all__: list[str] = []
 

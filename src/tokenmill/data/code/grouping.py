@@ -15,6 +15,7 @@ from typing import BinaryIO
 
 import orjson
 
+from tokenmill.config.values import check_range
 from tokenmill.data.code.parts import join_files, repository_of
 from tokenmill.data.code.spool import Spool, temporary_file
 from tokenmill.data.document import Document, Frame, read_frames, read_lines, to_line
@@ -25,7 +26,6 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

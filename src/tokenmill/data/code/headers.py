@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from tokenmill.config.values import check_range
 from tokenmill.data.code.parts import repository_of, split_files
 from tokenmill.data.document import Document
 from tokenmill.errors import ConfigError
@@ -25,7 +26,6 @@ from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.code import licence_version1, licences
 from tokenmill.data.code.headers import find_legal_comments
 from tokenmill.data.code.licence_terms import (
@@ -25,7 +26,6 @@ from tokenmill.data.code.licence_terms import (
 from tokenmill.data.code.licences import RESTRICTED, UNKNOWN, FolderTerms, add_unnamed, join_licences
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT, find_id
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -10,9 +10,9 @@ import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.code.licences import COPYLEFT_NAME, classify, name_family
 from tokenmill.data.filters.licence_names import PERMISSIVE
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

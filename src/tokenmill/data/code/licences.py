@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import find_id
-from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []

@@ -11,8 +11,8 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.code_languages import language_of
-from tokenmill.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []

@@ -9,7 +9,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from tokenmill import paths, storage
+from tokenmill import storage
 from tokenmill.data.code.files import decode_file, describe_file
 from tokenmill.data.code.licence_scope import FolderLicences, bears_on_licence, find_deciding_file
 from tokenmill.data.code.licences import states_licence
@@ -22,6 +22,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 from tokenmill.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

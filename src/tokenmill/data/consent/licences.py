@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import urljoin
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.consent.tags import Tag
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["FAMILIES", "OTHER", "absolute_url", "family_of", "identify_licence", "read_licence"]
 

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.data.consent.licences import absolute_url
 from tokenmill.data.consent.robots_index import key_of, key_range, pack_answer, write_part
 from tokenmill.data.consent.robots_txt import MAX_BYTES, PATH, list_crawlers, parse_robots, split_url
@@ -23,7 +24,6 @@ from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import added
 
 __all__ = ["RobotsJobConfig", "run_index", "run_records"]
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 from urllib.parse import urlsplit
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 __all__ = ["AI_CRAWLERS", "MAX_BYTES", "PATH", "Group", "find_disallowed", "parse_robots", "split_url"]

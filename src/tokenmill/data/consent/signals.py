@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 from typing import Any, Literal
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.consent.licences import absolute_url, read_licence
 from tokenmill.data.consent.robots_txt import CRAWLERS_BY_VERSION, Version
 from tokenmill.data.consent.tags import Tag, find_tags
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["DIRECTIVES", "Signal", "read_signals"]
 

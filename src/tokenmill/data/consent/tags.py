@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.fast.attributes import parse_attributes
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["Tag", "find_tags"]
 

@@ -21,7 +21,8 @@ from urllib.parse import urlsplit
 
 import numpy as np
 
-from tokenmill import values
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import workloads
@@ -45,7 +46,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
-from tokenmill.values import check_range
 
 __all__ = [
     "HashesConfig",

@@ -21,7 +21,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill import values
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.code.headers import strip_licence_header
 from tokenmill.data.dedup import workloads
@@ -46,7 +47,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
-from tokenmill.values import check_range
 
 __all__ = [
     "BucketsConfig",

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from tokenmill import values
+from tokenmill.config import values
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import excerpt, run_blocks
 from tokenmill.data.dedup import workloads

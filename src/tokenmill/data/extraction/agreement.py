@@ -9,8 +9,8 @@ spaces.
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.prepare import ITEM
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.internals import has_internal
 from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
 from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
-from tokenmill.deferred import lazy_pattern
-from tokenmill.internals import has_internal
 from tokenmill.native import optional
 
 __all__ = ["Extractor", "fast"]

@@ -11,7 +11,7 @@ navigation. Most pages have none of these and are unchanged.
 import re
 from typing import Any
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []

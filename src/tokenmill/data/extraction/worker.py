@@ -14,7 +14,7 @@ import weakref
 from dataclasses import dataclass
 from typing import IO
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.data.extraction import child
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.errors import MissingExtraError, TokenmillError

@@ -14,13 +14,13 @@ from hashlib import blake2b
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.list_entries import clean_entry
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.values import Place
 
 __all__ = ["C4BadWords", "C4BadWordsConfig"]
 

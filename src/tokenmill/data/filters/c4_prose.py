@@ -7,6 +7,7 @@ a line goes only if it reads like a button, a counter or a notice. The phrases a
 
 from collections.abc import Sequence
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.filters.c4_quality import (
     CURLY_BRACKET,
@@ -20,7 +21,6 @@ from tokenmill.data.filters.c4_quality import (
 from tokenmill.data.filters.c4_structure import StructuredC4, has_notation
 from tokenmill.data.text.plain import bytes_of
 from tokenmill.data.text.prose import KINDS_KEY, prose_of
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, cast
 
-from tokenmill.custom import import_custom
+from tokenmill.config.custom import import_custom
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one

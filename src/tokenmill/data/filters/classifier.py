@@ -10,13 +10,13 @@ from itertools import compress, pairwise
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.trained.fasttext_model import check_labels, load_text_model, read_labels
 from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
-from tokenmill.values import Place
 
 __all__ = ["Classifier", "ClassifierConfig", "LabelScore"]
 

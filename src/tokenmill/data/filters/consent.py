@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from tokenmill.config.values import added, unknown
 from tokenmill.data.consent.licences import FAMILIES, family_of
 from tokenmill.data.consent.robots_index import RobotsIndex
 from tokenmill.data.consent.robots_txt import FIRST_CRAWLERS, list_crawlers
@@ -12,7 +13,6 @@ from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.values import added, unknown
 
 __all__ = ["Consent", "ConsentConfig", "RobotsTxt", "RobotsTxtConfig", "recorded_names"]
 

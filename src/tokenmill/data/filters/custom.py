@@ -19,12 +19,12 @@ import functools
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, Protocol, cast
 
-from tokenmill.custom import add_kind, check_fields, import_custom
+from tokenmill.config.custom import add_kind, check_fields, import_custom
+from tokenmill.config.values import ByName, Place, nearest
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.values import ByName, Place, nearest
 
 __all__ = ["CustomBlock", "block_of", "find_class", "with_kind"]
 

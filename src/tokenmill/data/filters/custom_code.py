@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.custom import blame
+from tokenmill.config.custom import blame
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import MAX_REASON_CHARS, check_reason
 from tokenmill.errors import ConfigError, TokenmillError

@@ -11,6 +11,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.text.plain import plain_of
@@ -19,7 +20,6 @@ from tokenmill.data.trained.model_languages import LanguageCheck, languages_of_c
 from tokenmill.data.words.languages import check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Resources
-from tokenmill.values import check_range
 
 __all__ = ["EncoderClassifier", "EncoderConfig"]
 

@@ -9,11 +9,11 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
+from tokenmill.config.values import nearest
 from tokenmill.data.filters.fineweb_quality import FineWebQualityConfig
 from tokenmill.data.filters.gopher_quality import GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetitionConfig
 from tokenmill.errors import ConfigError
-from tokenmill.values import nearest
 
 __all__ = ["TABLE", "LanguageRules", "language_codes", "rules_of", "two_letter_codes"]
 

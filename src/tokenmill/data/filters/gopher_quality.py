@@ -9,6 +9,7 @@ from typing import Literal
 
 import numpy as np
 
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
@@ -17,7 +18,6 @@ from tokenmill.data.words import Words, word_hash, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled_lean
-from tokenmill.values import added
 
 __all__ = ["GopherQuality", "GopherQualityConfig"]
 

@@ -10,6 +10,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
@@ -18,7 +19,6 @@ from tokenmill.data.words import Words, words_of
 from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Bytes, Hashes, Ints, mix_hash
 from tokenmill.data.words.languages import check_code
 from tokenmill.native import compiled, compiled_lean
-from tokenmill.values import added
 
 __all__ = ["GopherRepetition", "GopherRepetitionConfig"]
 

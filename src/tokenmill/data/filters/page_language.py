@@ -5,6 +5,7 @@ from typing import Literal
 
 import numpy as np
 
+from tokenmill.config.values import Place, check_range
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.fast.picking import find_longest
@@ -13,7 +14,6 @@ from tokenmill.data.extraction.fast.text import block_texts, find_size_breach
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.formats.html import is_html
-from tokenmill.values import Place, check_range
 
 __all__ = ["PageLanguage", "PageLanguageConfig"]
 

@@ -15,13 +15,13 @@ from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from typing import Literal
 
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import pii_emails, pii_numbers, pii_phones, pii_rules, pii_source
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.pii_phones_v3 import Version3PhoneFinder
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError
-from tokenmill.values import added
 
 __all__ = ["Pii", "PiiConfig"]
 

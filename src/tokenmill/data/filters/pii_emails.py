@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span, narrow_email
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

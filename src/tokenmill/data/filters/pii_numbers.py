@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span, is_card_in_context, is_of_large_issuer, passes_luhn
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -13,12 +13,12 @@ from functools import cache
 from itertools import accumulate
 from typing import Any
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii_numbers import DIGITS
 from tokenmill.data.filters.pii_rules import Span
 from tokenmill.data.stats.groups import host_of
 from tokenmill.data.trained.model_languages import language_code
-from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 

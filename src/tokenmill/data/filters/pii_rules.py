@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__ = ["find_cards", "find_ipv4", "find_ipv6", "is_personal_in_code", "mask_accents", "narrow_email"]
 

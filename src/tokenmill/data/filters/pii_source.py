@@ -8,8 +8,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

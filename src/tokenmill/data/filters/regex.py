@@ -4,10 +4,10 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
 
 __all__ = ["Regex", "RegexConfig", "check_reason", "compile_pattern"]
 

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []

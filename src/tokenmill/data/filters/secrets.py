@@ -11,15 +11,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import secret_rules
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.filters.secret_rules import Found, entropy
-from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
-from tokenmill.values import added
 
 __all__ = ["Secrets", "SecretsConfig", "secrets"]
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.text.structure import Span, find_spans
-from tokenmill.values import check_range
 
 __all__ = ["Split", "SplitConfig", "parts_of"]
 

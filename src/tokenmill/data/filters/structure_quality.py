@@ -4,11 +4,11 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.prose import prose_of
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES
-from tokenmill.values import check_range
 
 __all__ = ["StructureQuality", "StructureQualityConfig"]
 

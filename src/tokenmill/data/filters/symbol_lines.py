@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
+from tokenmill.config.values import added, check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
-from tokenmill.values import added, check_range
 
 __all__ = ["SymbolLines", "SymbolLinesConfig"]
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 from urllib.parse import quote, unquote
 
+from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.list_entries import (
@@ -20,7 +21,6 @@ from tokenmill.data.list_entries import (
 )
 from tokenmill.data.url_lists import HASHED, WORDS, build_list, open_list, plain_url
 from tokenmill.errors import ConfigError
-from tokenmill.values import Place
 
 __all__ = ["Url", "UrlConfig"]
 

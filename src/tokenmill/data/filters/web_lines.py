@@ -11,11 +11,11 @@ import re
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
-from tokenmill.values import added
 
 __all__ = ["WebLines", "WebLinesConfig"]
 

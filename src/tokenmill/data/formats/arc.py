@@ -7,12 +7,12 @@ import re
 from collections.abc import Iterator
 from typing import BinaryIO
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Headers
 from tokenmill.data.formats.members import RecordMark
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.warc import pages_of
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["read_arc"]
 

@@ -12,7 +12,7 @@ import codecs
 import contextlib
 import re
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.native import optional
 
 __all__: list[str] = []

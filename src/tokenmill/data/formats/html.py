@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterator
 from typing import BinaryIO
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["is_html", "read_html"]
 

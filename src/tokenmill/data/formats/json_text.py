@@ -11,8 +11,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.formats.containers import Blocks
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

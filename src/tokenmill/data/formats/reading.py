@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import orjson
 
+from tokenmill.config.values import added, check_range
 from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account, RowMode
@@ -26,7 +27,6 @@ from tokenmill.data.formats.metadata import make_writable
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.values import added, check_range
 
 if TYPE_CHECKING:  # extractors need the extra `text`, and readers of JSON lines do not
     from tokenmill.data.extraction.worker import Worker

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Headers, read_records
 from tokenmill.data.formats.bodies import decode_body, is_binary
@@ -22,8 +23,7 @@ from tokenmill.data.formats.encodings import decode_html, recode_html
 from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
 from tokenmill.data.formats.pdf import pdf_text
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
-from tokenmill.deferred import lazy_pattern
-from tokenmill.paths import plain_url
+from tokenmill.storage.paths import plain_url
 
 __all__ = [
     "WARC_MARK",

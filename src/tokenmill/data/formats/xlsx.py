@@ -15,13 +15,13 @@ from decimal import Decimal
 from typing import Any, BinaryIO, NamedTuple
 from xml.parsers import expat
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
 from tokenmill.data.extraction.office.prepare import prepare_package
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
-from tokenmill.deferred import lazy_pattern
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.native import optional
 

@@ -28,9 +28,9 @@ from tokenmill.data.stats.groups import domain_of
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional
-from tokenmill.object_store.temporary import temporary_folder
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.storage.temporary import temporary_folder
 
 __all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 

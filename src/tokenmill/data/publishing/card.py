@@ -17,10 +17,10 @@ from tokenmill.data.publishing.layout import build_glob
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.html import units
 from tokenmill.html.markdown import escape_markdown, write_table
-from tokenmill.object_store.hub import HubPath
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 from tokenmill.run_folder.jobs.ports import is_built_in
+from tokenmill.storage.hub import HubPath
 
 __all__ = ["CardFacts", "find_warnings", "write_card"]
 

@@ -9,8 +9,8 @@ from tokenmill import storage
 from tokenmill.data.publishing.layout import find_splits
 from tokenmill.errors import StorageError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings
-from tokenmill.object_store.hub_upload import HubUpload, SentFile
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.storage.hub_upload import HubUpload, SentFile
 
 __all__ = ["CARD", "Destination", "copy_checked"]
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
+from tokenmill.config.values import Place
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
 from tokenmill.data.publishing.destination import CARD, Destination, check_upload, list_data_files
@@ -17,8 +18,6 @@ from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.html import units
 from tokenmill.listing.input_files import InputFile
-from tokenmill.object_store.hub import HubPath
-from tokenmill.object_store.hub_upload import MAX_UPLOAD_SHARDS, SentFile
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -26,7 +25,8 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
-from tokenmill.values import Place
+from tokenmill.storage.hub import HubPath
+from tokenmill.storage.hub_upload import MAX_UPLOAD_SHARDS, SentFile
 
 __all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
 

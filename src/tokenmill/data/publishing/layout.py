@@ -7,8 +7,8 @@ data/train-00001/train-10003-of-12000.parquet      otherwise
 import re
 from collections.abc import Iterable, Mapping
 
-from tokenmill.object_store import hub_upload
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.storage import hub_upload
 
 __all__: list[str] = []
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.passes.folders import PASS_PATH
 from tokenmill.operations.passes.steps import StepItem
 from tokenmill.run_folder.files.paths import (
@@ -26,6 +25,7 @@ from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import FOLDER
+from tokenmill.storage.names import MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
 

@@ -12,9 +12,9 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.config.values import added, check_range, unknown
 from tokenmill.data.selection.upsample import MAX_COPIES, CopiesStep, check_steps
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, check_range, unknown
 
 __all__ = ["BucketPlanConfig", "copies_by_bucket", "copies_by_group"]
 

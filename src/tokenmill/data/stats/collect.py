@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.guard import DocumentGuard
@@ -33,7 +34,6 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens.files import preload_tokenizer_input
 from tokenmill.tokens.tokenizer import END_TOKEN
-from tokenmill.values import added, changed, check_range
 
 __all__ = ["StatisticsConfig", "SummaryConfig", "run", "run_merge"]
 

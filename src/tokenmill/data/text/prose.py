@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress, product
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES, Span, find_spans
 from tokenmill.data.words.rules import SENTENCE_ENDS
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["CONTENT_KINDS", "KINDS_KEY", "Prose", "ProseLine", "prose_of"]
 

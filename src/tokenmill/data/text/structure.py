@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__ = ["CODE", "FORMULAS", "TABLES", "Span", "find_code", "find_spans"]
 

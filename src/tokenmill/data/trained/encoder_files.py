@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, MissingExtraError
-from tokenmill.object_store.model_files import choose_weights, read_weight_map
 from tokenmill.run_folder.jobs.job import Resources, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.storage.model_files import choose_weights, read_weight_map
 
 if TYPE_CHECKING:
     from tokenmill.encoders import SequenceClassifier

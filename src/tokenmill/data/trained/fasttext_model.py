@@ -22,12 +22,12 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.config.values import Place, nearest
 from tokenmill.data.text.mapped import map_file
 from tokenmill.data.trained import fasttext_kernel as kernel
 from tokenmill.data.trained import fasttext_output as output
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
-from tokenmill.values import Place, nearest
 
 __all__ = ["HasLabels", "TextModel", "check_labels", "load_text_model", "local_file", "read_labels"]
 

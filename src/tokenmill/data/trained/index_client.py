@@ -1,6 +1,6 @@
 """A client of package indexes: it finds a file on a page of links (PEP 503) or in a folder, and copies it.
 
-The client of ``object_store`` does not serve here, since an index has its own login, certificates and proxy.
+The client of ``storage`` does not serve here, since an index has its own login, certificates and proxy.
 """
 
 import base64
@@ -22,9 +22,9 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import unquote, urldefrag, urljoin, urlsplit
 
+from tokenmill.base.environment import variable
 from tokenmill.data.trained.index_settings import IndexSettings
-from tokenmill.environment import variable
-from tokenmill.object_store.retries import Backoff
+from tokenmill.storage.retries import Backoff
 
 __all__: list[str] = []
 

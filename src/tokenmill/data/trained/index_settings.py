@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.errors import InputError
 
 __all__: list[str] = []

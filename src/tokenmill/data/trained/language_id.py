@@ -11,8 +11,8 @@ import zipfile
 from pathlib import Path
 
 from tokenmill import storage
+from tokenmill.base.environment import variable
 from tokenmill.data.trained.package_index import Archive, obtain_archive
-from tokenmill.environment import variable
 from tokenmill.errors import InputError, StorageError
 
 __all__ = ["cache_path", "obtain"]

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import yaml
 
+from tokenmill.config.yaml_limits import check_yaml_limits
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Tally
 from tokenmill.data.filters.fineweb2_languages import two_letter_codes
 from tokenmill.data.words.languages import LONGER_CODES
 from tokenmill.errors import InputError
-from tokenmill.yaml_limits import check_yaml_limits
 
 __all__ = ["LanguageCheck", "language_code", "languages_in", "languages_of_card", "model_card"]
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variables
 from tokenmill.data.trained.index_settings import IndexSettings, read_index_settings
-from tokenmill.environment import variables
 from tokenmill.errors import InputError, StorageError, TokenmillError
 
 __all__: list[str] = []

@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import excerpt
 from tokenmill.data.filters.sample import draw
@@ -20,7 +21,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import check_range
 
 __all__ = ["RatingSampleConfig", "parse_rating", "run_sample"]
 

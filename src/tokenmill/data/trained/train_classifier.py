@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
@@ -23,7 +24,6 @@ from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.values import check_range
 
 __all__ = ["TrainClassifierConfig", "run"]
 

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
@@ -45,7 +46,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.values import check_range
 
 __all__ = ["ScorerConfig", "TrainScorerConfig", "fasttext_workload", "fit_ridge", "run", "run_score"]
 

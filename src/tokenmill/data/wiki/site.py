@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 from xml.etree import ElementTree
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 
 __all__: list[str] = []

@@ -11,9 +11,9 @@ import re
 import warnings
 from collections.abc import Callable, Iterable
 
+from tokenmill.base.environment import use_variable, variable
 from tokenmill.data.text.caching import cache_short
 from tokenmill.data.words.rules import pieces
-from tokenmill.environment import use_variable, variable
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 

@@ -17,6 +17,7 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.alignment.reinforcement.sampling import build_policy_engine
 from tokenmill.alignment.session import fit_job
 from tokenmill.alignment.weights import Role
+from tokenmill.config.values import plain
 from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.random_inputs import RandomStream, UntrainedCheckpoint, random_examples
 from tokenmill.executors.planning.estimate import InputOrigin
@@ -39,7 +40,6 @@ from tokenmill.training.loader import Loader
 from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.planning.job_start import gather_gpu_limits
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of
 from tokenmill.evaluation.analysis.signal import (
@@ -31,7 +32,6 @@ from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.telemetry import Report
-from tokenmill.values import unknown
 
 __all__ = ["CompareConfig", "run"]
 

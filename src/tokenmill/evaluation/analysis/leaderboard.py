@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, percent, primary_score
@@ -26,7 +27,6 @@ from tokenmill.html.page import card, full_page
 from tokenmill.operations.results import SCORES_NOTE_TITLE
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.values import added
 
 __all__ = [
     "LeaderboardConfig",

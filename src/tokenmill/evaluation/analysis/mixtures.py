@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.design import DEFAULT_UNIT
-from tokenmill.values import check_range
 
 __all__ = ["MixtureComparisonConfig", "run"]
 

@@ -14,6 +14,7 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.data.publishing.destination import Destination, check_upload
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.evaluation.analysis.leaderboard import model_of
@@ -25,7 +26,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.target import check_destination, check_package, find_target
 from tokenmill.training.tracking.tracked_job import send_steps
-from tokenmill.values import added
 
 __all__ = ["PublishConfig", "run"]
 

@@ -18,13 +18,13 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.tasks.items import read_lines
 from tokenmill.evaluation.uncertainty import interval
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.values import check_range
 
 __all__ = ["RatingsConfig", "run"]
 

@@ -10,6 +10,7 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.evaluation.scoring import encode_choices
 from tokenmill.evaluation.tasks.items import Item, Problem
@@ -21,7 +22,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.mixing.answers import RightAnswers, write_answers
-from tokenmill.values import check_range
 
 __all__ = ["RightAnswersConfig", "run"]
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
 from tokenmill import storage
+from tokenmill.config.values import added, check_range, plain
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.leaderboard import model_of
 from tokenmill.evaluation.analysis.pairs import pair
@@ -27,7 +28,6 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.parsing import final_answer
-from tokenmill.values import added, check_range, plain
 
 __all__ = ["VotingConfig", "run"]
 

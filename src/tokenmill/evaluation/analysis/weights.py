@@ -11,7 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint import INDEX_NAME, open_pieces
+from tokenmill.checkpoint.tensor_files import INDEX_NAME, open_pieces
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.metrics import NORMALISATIONS, Estimate, choice_scores, correct, mean, perplexity
 from tokenmill.evaluation.scoring import score_items
@@ -28,7 +29,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
-from tokenmill.values import added
 
 __all__ = ["WeightsConfig", "WeightsVariant", "run"]
 

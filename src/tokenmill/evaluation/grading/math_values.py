@@ -18,9 +18,9 @@ from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import MissingExtraError, TokenmillError
-from tokenmill.installer import install_hint
 
 __all__ = ["MAX_CPU_SECONDS", "check_installed", "compare_values"]
 

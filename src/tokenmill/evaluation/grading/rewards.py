@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.custom import find_user_line, import_custom, source_of
+from tokenmill.config.custom import find_user_line, import_custom, source_of
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 
 __all__: list[str] = []

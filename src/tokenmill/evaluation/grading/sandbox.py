@@ -39,9 +39,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, get_args
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading import confinement
-from tokenmill.values import check_range
 
 __all__ = ["Isolation", "Outcome", "ProgramResult", "Sandbox", "SandboxConfig"]
 

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.installer import extra_hint
+from tokenmill.base.internals import require_internal
+from tokenmill.config.values import nearest
 from tokenmill.errors import ConfigError, InputError, MissingExtraError, VersionError
 from tokenmill.evaluation.tasks.cache import cache_folder
-from tokenmill.installer import extra_hint
-from tokenmill.internals import require_internal
 from tokenmill.native import optional
-from tokenmill.values import nearest
 
 __all__ = [
     "PREFIX",

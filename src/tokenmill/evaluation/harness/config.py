@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.values import check_range
 
 __all__ = ["HarnessConfig"]
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
@@ -30,7 +31,6 @@ from tokenmill.models.origins import check_model_inputs
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role
-from tokenmill.values import added
 
 __all__ = ["HarnessAnswersConfig", "HarnessScoresConfig", "harness_jobs", "run_answers", "run_scores"]
 

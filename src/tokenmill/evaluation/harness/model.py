@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.harness.answering import HarnessAnswerer
 from tokenmill.evaluation.harness.catalog import lm_eval
@@ -11,7 +12,6 @@ from tokenmill.evaluation.harness.prepare import request_of
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import threads
 from tokenmill.inference.loading import load_model
-from tokenmill.values import build
 
 __all__ = ["TokenmillLM"]
 

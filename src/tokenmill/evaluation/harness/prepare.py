@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.harness import folder
@@ -36,7 +37,6 @@ from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 from tokenmill.evaluation.harness.folder import GENERATE, HarnessItem
 from tokenmill.evaluation.harness.stored import files_of, store_group, store_task
 from tokenmill.evaluation.harness.verdicts import bare_model, score_answers
-from tokenmill.installer import install_hint
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.environment import variable
 from tokenmill.data.formats.columns import object_of
 from tokenmill.data.rows import read_records
-from tokenmill.environment import variable
 from tokenmill.errors import InputChangedError, InputError, NetworkError
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.questions import Publication

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.config.values import added
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
@@ -26,7 +27,6 @@ from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat, ToolCall
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renaming, row_errors
-from tokenmill.values import added
 
 __all__: list[str] = []
 

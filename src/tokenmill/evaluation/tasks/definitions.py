@@ -12,7 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.config import build, load_yaml
+from tokenmill.config.values import Place, unknown
+from tokenmill.config.yaml_values import build, load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.program_tests import LAYOUTS, tests_as_text
@@ -28,7 +29,6 @@ from tokenmill.evaluation.tasks.questions import (
 from tokenmill.evaluation.tasks.suites import Suite
 from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.values import Place, unknown
 
 __all__: list[str] = []
 

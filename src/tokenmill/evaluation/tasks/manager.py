@@ -19,7 +19,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill import paths
+from tokenmill.config.values import unknown
 from tokenmill.data.rows import read_records
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.tool_calls import load_calls
@@ -50,7 +50,7 @@ from tokenmill.evaluation.tasks.items import (
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Benchmark, GenerativeQuestion, Question, Row
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES, PromptingConfig, Suite
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.values import unknown
+from tokenmill.storage import paths
 
 __all__ = ["OTHERS", "AnyBenchmark", "TaskManager"]
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Literal
 
+from tokenmill.config.values import check_range
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
-from tokenmill.values import check_range
 
 __all__ = ["DEFAULT", "SUITES", "PromptingConfig", "Suite", "SuiteGeneration"]
 

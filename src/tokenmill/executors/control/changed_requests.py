@@ -14,11 +14,11 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.launch import START_NOTE, Executor, Launch, launches_of
 from tokenmill.executors.waiting.submissions import submission_of
-from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.storage.sharing import user_name
 
 __all__ = ["withdraw_changed_requests"]
 

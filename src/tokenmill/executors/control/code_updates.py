@@ -15,8 +15,8 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from tokenmill import storage
-from tokenmill.child_python import python_command
-from tokenmill.environment import variable
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.adapter import ExecutorAdapter

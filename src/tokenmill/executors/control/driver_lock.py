@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.run_folder.files.layout import parse_numbers
 from tokenmill.run_folder.leases import machine_id, start_time

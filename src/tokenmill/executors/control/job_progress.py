@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch, Obstacle
-from tokenmill.object_store.retries import Backoff
+from tokenmill.storage.retries import Backoff
 
 __all__ = ["JobProgress"]
 

@@ -5,13 +5,13 @@ import re
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.base.quantities import parse_duration
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import QuotesScripts
 from tokenmill.executors.demands import JobGroup, OpenJob
 from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
 from tokenmill.executors.sites.billing import BilledHours, Quote
-from tokenmill.quantities import parse_duration
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder

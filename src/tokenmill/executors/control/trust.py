@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import IdentityError, TokenmillError
-from tokenmill.object_store.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
-from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.secrets.streams import unfiltered
+from tokenmill.storage.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
+from tokenmill.storage.sharing import user_name
 
 __all__: list[str] = []
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Collection, Iterator
 
-from tokenmill import system
+from tokenmill.base import system
 
 __all__: list[str] = []
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from tokenmill.child_python import same_path_command
+from tokenmill.base.child_python import same_path_command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.exclusive.children import kill_children, make_key
 

@@ -20,8 +20,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from typing import Any
 
-from tokenmill.allowed_code import is_among
-from tokenmill.code_digests import MAIN, main_digest
+from tokenmill.base.code_digests import MAIN, main_digest
+from tokenmill.config.allowed_code import is_among
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
 from tokenmill.executors.frozen.scripts import find_main_modules, read_shell_scripts
 from tokenmill.run_folder.jobs.job import Job

@@ -23,7 +23,7 @@ from typing import Any
 
 import cloudpickle
 
-from tokenmill.code_digests import MAIN
+from tokenmill.base.code_digests import MAIN
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.run_folder.jobs.job import Job

@@ -17,7 +17,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.base.installer import upgrade_hint
 from tokenmill.errors import StorageError, VersionError
 from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.archives import (
@@ -34,9 +35,8 @@ from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
-from tokenmill.installer import upgrade_hint
-from tokenmill.object_store.sharing import make_folders
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.storage.sharing import make_folders
 
 __all__ = [
     "FrozenCode",

@@ -14,8 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import tokenmill
-from tokenmill import storage, system
-from tokenmill.code_digests import MAIN
+from tokenmill import storage
+from tokenmill.base import system
+from tokenmill.base.code_digests import MAIN
 from tokenmill.commit import find_commit
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.frozen.archives import SourceFile, archive_name, is_private, zip_of

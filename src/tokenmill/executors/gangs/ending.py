@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
 from tokenmill.run_folder.jobs.job import TaskStopped
 

@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.environment import set_defaults, user_variable, variable
+from tokenmill.base.environment import set_defaults, user_variable, variable
 from tokenmill.native.folders import node_folder
 from tokenmill.run_folder.jobs.job import Task
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import NodeError
 from tokenmill.executors.gangs.roll_call import START_SECONDS
 from tokenmill.run_folder.jobs.job import Resources, Task

@@ -28,9 +28,9 @@ from tokenmill import storage
 from tokenmill.errors import HangError, TokenmillError
 from tokenmill.executors.gangs.ending import holds_nccl
 from tokenmill.executors.gangs.flight_recorder import may_await_collective, request_flight_record
-from tokenmill.object_store.beneath import open_unless_link
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.task.pace import TimedActivity
+from tokenmill.storage.beneath import open_unless_link
 
 __all__ = ["watch_for_hang"]
 

@@ -19,8 +19,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tokenmill.deferred import lazy_pattern
-from tokenmill.environment import use_variable, variable, variables
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.environment import use_variable, variable, variables
 from tokenmill.native.folders import node_folder
 
 __all__: list[str] = []

@@ -14,7 +14,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import GangError, StartError, WorldError
 from tokenmill.run_folder.files.versions import installation_id, read_code_digest
 from tokenmill.run_folder.jobs.job import Task, TaskStopped

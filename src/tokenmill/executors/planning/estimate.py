@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
+from tokenmill.config.values import build, load_entry
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import EntryRole, role_of_entry
 from tokenmill.run_folder.jobs.sources import Source
-from tokenmill.values import build, load_entry
 
 __all__ = [
     "Checker",

@@ -3,7 +3,7 @@
 import shutil
 import tempfile
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.run_folder.jobs.job import Job

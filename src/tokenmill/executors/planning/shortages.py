@@ -5,7 +5,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of, with_full_workload

@@ -9,14 +9,14 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.differences import flatten
+from tokenmill.base.quantities import classify_field, parse_duration, parse_size
+from tokenmill.config.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.command_line import read_options
 from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys
 from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
 from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
-from tokenmill.quantities import classify_field, parse_duration, parse_size
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 
 __all__: list[str] = []

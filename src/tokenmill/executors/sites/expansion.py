@@ -14,12 +14,12 @@ import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from tokenmill import environment
-from tokenmill.deferred import lazy_pattern
-from tokenmill.differences import flatten
+from tokenmill.base import environment
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.config.differences import flatten
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.secrets import secret_values
-from tokenmill.values import Place
 
 __all__: list[str] = []
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tokenmill import storage
-from tokenmill.deferred import lazy_pattern
-from tokenmill.environment import user_variable, variable, variables
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.environment import user_variable, variable, variables
 from tokenmill.executors.gangs.nccl_log import NcclTransport
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site

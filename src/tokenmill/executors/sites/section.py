@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import check_flags
-from tokenmill.values import added, check_range
 
 __all__: list[str] = []
 

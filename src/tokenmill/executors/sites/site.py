@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from tokenmill.config.values import Place, added, added_mapping, build, check_range, nearest, plain
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
@@ -20,7 +21,6 @@ from tokenmill.executors.sites.section import NUMBERS, SiteSection, TimeTier, ch
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
-from tokenmill.values import Place, added, added_mapping, build, check_range, nearest, plain
 
 __all__ = ["Mail", "Site"]
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import replace
 
-from tokenmill.environment import ALLOCATOR_VARIABLES, set_defaults, user_variable, variables
+from tokenmill.base.environment import ALLOCATOR_VARIABLES, set_defaults, user_variable, variables
 from tokenmill.executors.sites.expansion import list_passed_references
 from tokenmill.executors.sites.fabric_settings import list_passed_settings
 from tokenmill.executors.sites.site import Site

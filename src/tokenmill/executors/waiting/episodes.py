@@ -16,8 +16,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import InputError, SubmissionError
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, SUSPENSION, find_wait_cause
-from tokenmill.object_store.retries import Backoff
 from tokenmill.run_folder.files.events import Event, record_event
+from tokenmill.storage.retries import Backoff
 
 __all__: list[str] = []
 

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from tokenmill import storage
-from tokenmill.object_store.names import MANIFEST_JSON
-from tokenmill.object_store.sharing import user_name
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.names import MANIFEST_JSON
+from tokenmill.storage.sharing import user_name
 
 __all__ = [
     "QueuedJob",

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from tokenmill import values
+from tokenmill.config import values
 from tokenmill.errors import InputError
 
 __all__ = ["NEUTRAL", "UnsupportedOptionError", "bounded", "check_neutral", "read_body", "without_nulls"]

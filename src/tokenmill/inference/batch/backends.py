@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Protocol
 
-from tokenmill.checkpoint import open_pieces
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.inference.api.completions import Completions
 from tokenmill.inference.api.grammars import ConstraintMatcher, Grammars

@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from tokenmill import values
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
@@ -13,7 +14,6 @@ from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
-from tokenmill.values import check_range
 
 __all__ = ["BatchConfig"]
 

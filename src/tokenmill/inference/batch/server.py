@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from tokenmill import system
-from tokenmill.environment import variables
+from tokenmill.base import system
+from tokenmill.base.environment import variables
 from tokenmill.errors import EndpointError
-from tokenmill.object_store.network.transport import probe_status
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.network.transport import probe_status
 
 __all__ = ["ServerConfig"]
 

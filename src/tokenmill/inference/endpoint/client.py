@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Self, TypeVar
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.echo import (
@@ -38,7 +39,6 @@ from tokenmill.inference.endpoint.sender import SYSTEM_CLOCK, Clock, RequestSend
 from tokenmill.inference.endpoint.texts import REFUSED, GeneratedText, TextPrompt, TextScore, TextScoreRequest
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.openai_form import openai_request
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

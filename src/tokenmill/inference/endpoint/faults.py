@@ -16,7 +16,7 @@ from email.message import Message
 from typing import Any, Literal
 
 from tokenmill.errors import InputError
-from tokenmill.object_store.retries import read_retry_after
+from tokenmill.storage.retries import read_retry_after
 
 __all__: list[str] = []
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from http.client import HTTPException
 from typing import Any
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, EndpointError
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
@@ -23,10 +24,9 @@ from tokenmill.inference.endpoint.faults import (
     read_response,
 )
 from tokenmill.inference.generation.sampling import uniform
-from tokenmill.object_store.retries import Backoff
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.retries import Backoff
 from tokenmill.telemetry import Counters, Number
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from tokenmill.base.internals import require_internal
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
-from tokenmill.internals import require_internal
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.jit import power_of_two
 from tokenmill.models.rope import all_tables

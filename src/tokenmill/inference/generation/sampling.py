@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import InputError
-from tokenmill.values import added, check_range
 
 __all__ = [
     "Array",

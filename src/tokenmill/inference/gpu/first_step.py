@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from tokenmill.config.values import plain
 from tokenmill.errors import TokenmillError
 from tokenmill.inference.gpu.probe import MIN_LENGTH, ScoringEngine, adding_noise, probe_length, run_probe
 from tokenmill.kernels.checking.failed_passes import (
@@ -43,7 +44,6 @@ from tokenmill.kernels.checking.verdicts import (
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

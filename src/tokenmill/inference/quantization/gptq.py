@@ -16,9 +16,10 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, Checkpoint
-from tokenmill.checkpoint_index import ORIGIN_KEY
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import ORIGIN_KEY
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.inference.configs import EngineConfig
@@ -94,7 +95,7 @@ def run(config: GptqConfig, task: Task) -> None:
         TaskStopped: a stop was requested; finished blocks are saved.
     """
     world = lone_world(task_engine(replace(config.engine, dtype="float32"), task))
-    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    source = tensor_files.open_pieces(task.inputs("checkpoint"))
     with torch.device("meta"):
         model = Transformer(TransformerConfig(**source.state.model))
     config = _fit_to_model(config, model)
@@ -230,7 +231,7 @@ class _Quantiser:
             errors += squares
         values = {f"model.{prefix}{name}": value for name, value in block.state_dict().items()} | scales
         boxes = {name: Box.whole(value) for name, value in values.items()}
-        shard = checkpoint.write_shard(self._folder, number, boxes)
+        shard = tensor_files.write_shard(self._folder, number, boxes)
         return {"shard": shard, "errors": (errors[:2] / errors[2]).tolist()}
 
     def _quantise_weight(self, weight: Tensor, hessian: Tensor) -> tuple[Tensor, tuple[float, float, float]]:
@@ -263,13 +264,15 @@ class _Quantiser:
         for key in (f"model.{name}" for name in self._model.state_dict() if not name.startswith("layers.")):
             # a file for each, so that the host holds one at a time
             shards.append(
-                checkpoint.write_shard(self._folder, len(shards), {key: Box.whole(source.read(key).float())})
+                tensor_files.write_shard(
+                    self._folder, len(shards), {key: Box.whole(source.read(key).float())}
+                )
             )
         extra = {
             key: value for key, value in source.state.extra.items() if key not in (MULTIMODAL_KEY, ORIGIN_KEY)
         }
         extra["gptq"] = {"bits": config.bits, "group_size": config.group_size}
-        checkpoint.write_index(self._folder, replace(source.state, extra=extra), shards)
-        saved = checkpoint.open_folder(self._folder)
+        tensor_files.write_index(self._folder, replace(source.state, extra=extra), shards)
+        saved = tensor_files.open_folder(self._folder)
         for name, url in saved.files.items():
             self._task.adopt(url, f"checkpoint/{name}", sha256=saved.sha256_of(name))

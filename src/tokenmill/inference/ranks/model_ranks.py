@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from tokenmill.environment import LOOPBACK_SOCKETS, set_defaults, unset_defaults
+from tokenmill.base.environment import LOOPBACK_SOCKETS, set_defaults, unset_defaults
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.ending import record_error, recording_errors
 from tokenmill.executors.gangs.nccl_log import capture_nccl_log

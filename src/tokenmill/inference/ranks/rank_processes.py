@@ -20,7 +20,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
-from tokenmill.child_python import same_path_command
+from tokenmill.base.child_python import same_path_command
 from tokenmill.errors import GangError, TokenmillError
 
 __all__ = ["LeaderLink", "RankProcesses"]

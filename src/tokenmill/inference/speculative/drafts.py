@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import storage
-from tokenmill.checkpoint import INDEX_NAME, Checkpoint, open_folder
+from tokenmill.checkpoint.tensor_files import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine

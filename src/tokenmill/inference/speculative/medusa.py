@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError
 from tokenmill.inference.engine import Engine, threads
 from tokenmill.inference.generation.batching import ScheduledSequence

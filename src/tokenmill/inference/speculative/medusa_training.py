@@ -11,8 +11,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, State
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, State
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.inference.configs import EngineConfig
@@ -24,7 +26,6 @@ from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
-from tokenmill.values import check_range
 
 __all__ = ["MedusaConfig", "run"]
 
@@ -77,7 +78,7 @@ def run(config: MedusaConfig, task: Task) -> None:
             got=config.engine.weights,
             fix="leave it out; the heads then serve the quantised model too",
         )
-    options, source = task_engine(config.engine, task), checkpoint.open_pieces(task.inputs("checkpoint"))
+    options, source = task_engine(config.engine, task), tensor_files.open_pieces(task.inputs("checkpoint"))
     engine = checkpoint_engine(source, options, None, where="inputs.checkpoint", is_job=True)
     sha256 = engine.state.extra.get("tokenizer_sha256", "") if engine.state else ""
     shards = open_shards([piece.url for piece in task.inputs("tokens")], tokenizer_sha256=sha256)
@@ -148,7 +149,7 @@ class _Training:
                 self._save(step)
             if is_stopped and step < config.num_steps:
                 raise TaskStopped
-        saved = checkpoint.open_folder(checkpoint.step_folder(self._folder, step))
+        saved = tensor_files.open_folder(tensor_files.step_folder(self._folder, step))
         for name, url in saved.files.items():
             task.adopt(url, f"heads/{name}", sha256=saved.sha256_of(name))
         columns = ("head", "tokens ahead", "accuracy")
@@ -204,22 +205,22 @@ class _Training:
         if step < self._config.num_steps:
             for kind, values in self._moments.items():
                 tensors |= {f"{kind}.{name}": value for name, value in values.items()}
-        folder = checkpoint.step_folder(self._folder, step)
+        folder = tensor_files.step_folder(self._folder, step)
         tokens = self._config.batch_size * self._config.seq_len
         sizes = {"num_heads": self._config.num_heads, "hidden_size": self._model.config.hidden_size}
         boxes = {name: Box.whole(value.cpu()) for name, value in tensors.items()}
         state = State(step=step, consumed_tokens=step * tokens, model=sizes, extra={})
-        checkpoint.write_index(folder, state, [checkpoint.write_shard(folder, 0, boxes)])
-        for other in checkpoint.list_steps(self._folder):
+        tensor_files.write_index(folder, state, [tensor_files.write_shard(folder, 0, boxes)])
+        for other in tensor_files.list_steps(self._folder):
             if other != step:
-                checkpoint.remove(checkpoint.step_folder(self._folder, other))
+                tensor_files.remove(tensor_files.step_folder(self._folder, other))
 
     def _restore(self) -> int:
         """Load the last checkpoint; returns its step."""
-        steps = checkpoint.list_steps(self._folder)
+        steps = tensor_files.list_steps(self._folder)
         if not steps:
             return 0
-        saved = checkpoint.open_folder(checkpoint.step_folder(self._folder, steps[-1]))
+        saved = tensor_files.open_folder(tensor_files.step_folder(self._folder, steps[-1]))
         self._heads.load_state_dict(saved.tensors(PREFIX))
         if steps[-1] < self._config.num_steps:
             for kind, values in self._moments.items():

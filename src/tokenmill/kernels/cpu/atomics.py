@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tokenmill.internals import require_internal
+from tokenmill.base.internals import require_internal
 from tokenmill.native import optional
 
 __all__: list[str] = []

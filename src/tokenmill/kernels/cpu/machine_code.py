@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.internals import require_internal
+from tokenmill.base.internals import require_internal
 from tokenmill.native import optional
 from tokenmill.native.activity import COMPILING, report_activity
 from tokenmill.native.model_cache import CacheEntry

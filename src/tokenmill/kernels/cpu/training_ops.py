@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from tokenmill.base.internals import has_internal
 from tokenmill.errors import MissingExtraError, VersionError
-from tokenmill.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import MIN_TRAINING_VALUES
 from tokenmill.kernels.jit import apply

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.installer import extra_hint
+from tokenmill.base.installer import extra_hint
 from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import triton_obstacle, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes

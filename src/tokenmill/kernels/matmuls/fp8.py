@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck

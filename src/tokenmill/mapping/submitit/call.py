@@ -20,8 +20,8 @@ from submitit.core.submission import process_job
 from submitit.core.utils import JobPaths, UncompletedJobError
 from submitit.slurm.slurm import SlurmJobEnvironment
 
-from tokenmill import system
-from tokenmill.environment import set_variables, unset_variables, variable
+from tokenmill.base import system
+from tokenmill.base.environment import set_variables, unset_variables, variable
 from tokenmill.mapping.submitit.items import TORCH_VARIABLES, keep_own_gpus
 
 __all__: list[str] = []

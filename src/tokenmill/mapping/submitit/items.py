@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from tokenmill.environment import set_variables, unset_variables, variable, variables
+from tokenmill.base.environment import set_variables, unset_variables, variable, variables
 from tokenmill.mapping.records import Codec
 from tokenmill.mapping.signals import handling_signals
-from tokenmill.object_store.names import PICKLES
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 

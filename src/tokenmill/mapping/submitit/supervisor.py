@@ -12,7 +12,7 @@ import signal
 import sys
 import time
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.mapping.signals import describe_exit, handling_signals
 from tokenmill.mapping.submitit import call
 from tokenmill.mapping.submitit.call import NOTICE, AttemptPaths, CallSettings

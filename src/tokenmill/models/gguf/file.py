@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.errors import FormatError, MissingExtraError
-from tokenmill.object_store.git_lfs import refuse_pointer_file
+from tokenmill.storage.git_lfs import refuse_pointer_file
 
 __all__ = ["GgufFile", "parts_of"]
 

@@ -19,8 +19,8 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inputs.model_names import download_hub_file
-from tokenmill.object_store.git_lfs import refuse_pointer_file
-from tokenmill.object_store.model_files import LAYOUTS, read_weight_map
+from tokenmill.storage.git_lfs import refuse_pointer_file
+from tokenmill.storage.model_files import LAYOUTS, read_weight_map
 
 __all__ = ["LocalCopies"]
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from tokenmill.custom import blaming, source_of
+from tokenmill.config.custom import blaming, source_of
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layers.measure import build_as_trained
 from tokenmill.models.layers.protocol import Layer, Mixer

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint_index import STORED_DTYPES
-from tokenmill.custom import blaming, source_of
+from tokenmill.checkpoint.index import STORED_DTYPES
+from tokenmill.config.custom import blaming, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.layers.protocol import Layer, Mixer

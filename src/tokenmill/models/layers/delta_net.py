@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import DELTA_CHUNK
 from tokenmill.models.layers.protocol import ModelConfig, load_with_torch
@@ -18,7 +19,6 @@ from tokenmill.models.layers.sizes import (
 )
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import DimSlice, RankOf, Ranks, equal_part, shared_part
-from tokenmill.values import check_range
 
 if TYPE_CHECKING:
     from torch import nn

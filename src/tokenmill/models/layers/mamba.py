@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.kernels import SSD_CHUNK as CHUNK
 from tokenmill.models.layers.protocol import ModelConfig, load_with_torch
@@ -15,7 +16,6 @@ from tokenmill.models.layers.sizes import (
     linear_shards,
 )
 from tokenmill.parallel.parts import RankOf, equal_part, group_part
-from tokenmill.values import check_range
 
 if TYPE_CHECKING:
     from torch import nn

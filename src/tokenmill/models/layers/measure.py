@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from tokenmill.custom import blaming
+from tokenmill.base.internals import require_internal
+from tokenmill.config.custom import blaming
 from tokenmill.errors import TokenmillError
-from tokenmill.internals import require_internal
 from tokenmill.models.layers.custom import build_plain
 from tokenmill.models.layers.protocol import Layer, Mixer, Norm
 from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard

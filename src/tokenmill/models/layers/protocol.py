@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
-from tokenmill.custom import name_of, source_of
+from tokenmill.config.custom import name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.sizes import ForwardCosts, LocalMicrobatch, ParameterShard, SavedBytes
 

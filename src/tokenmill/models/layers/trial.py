@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from tokenmill.custom import source_of
+from tokenmill.config.custom import source_of
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.layers.block_trial import (
     SHORT_LENGTH,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from tokenmill.custom import name_of, source_of
+from tokenmill.config.custom import name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import Mixer, ModelConfig, load_with_torch
 from tokenmill.models.layers.sizes import ForwardCosts, LocalMicrobatch, ParameterShard

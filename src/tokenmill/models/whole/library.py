@@ -17,10 +17,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from tokenmill.allowed_code import is_allowed
-from tokenmill.environment import set_defaults, user_variable
+from tokenmill.base.environment import set_defaults, user_variable
+from tokenmill.base.installer import install_hint
+from tokenmill.config.allowed_code import is_allowed
 from tokenmill.errors import ConfigError, FormatError, MissingExtraError
-from tokenmill.installer import install_hint
 from tokenmill.models.whole.kinds import remote_module
 
 __all__: list[str] = []

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.custom import blaming
+from tokenmill.config.custom import blaming
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.attention import soft_capped
 from tokenmill.models.attention import Attend, ForwardContext, KVCache, WithinDocuments, times

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from tokenmill.custom import blaming
+from tokenmill.config.custom import blaming
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.named import module_options
 from tokenmill.models.transformer_config import TransformerConfig

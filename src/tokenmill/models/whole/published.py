@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import FormatError
-from tokenmill.installer import install_hint
 from tokenmill.kernels.attention import ScoreOptions
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.kinds import TransformersModel

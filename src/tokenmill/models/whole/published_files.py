@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill.base.internals import require_internal
 from tokenmill.errors import FormatError
-from tokenmill.internals import require_internal
 from tokenmill.models.huggingface.weight_files import WeightSource
 from tokenmill.models.parameters import check_finite
 from tokenmill.models.transformer_config import TransformerConfig

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.internals import require_internal
+from tokenmill.base.internals import require_internal
 from tokenmill.kernels.attention import SlidingWindow, attention
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.tensors import TensorPlace, cast_like_model, list_places

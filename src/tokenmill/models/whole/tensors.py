@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint_index import STORED_DTYPES
+from tokenmill.checkpoint.index import STORED_DTYPES
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import ColumnLinear

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from tokenmill.base.internals import require_internal
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.internals import require_internal
 from tokenmill.models.layers.sizes import ForwardCosts, ParameterShard
 from tokenmill.models.parameters import exact_names
 from tokenmill.models.transformer import Transformer

@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.object_store.retries import Backoff
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.log import Identity, identity_of
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.secrets import Redactor
+from tokenmill.storage.retries import Backoff
 
 __all__ = ["Outbox"]
 

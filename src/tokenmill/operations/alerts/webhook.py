@@ -9,7 +9,7 @@ from http.client import HTTPResponse
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
 
 from tokenmill.errors import ConfigError
-from tokenmill.object_store.network.transport import HttpRoute
+from tokenmill.storage.network.transport import HttpRoute
 
 __all__: list[str] = []
 

@@ -11,12 +11,12 @@ from dataclasses import asdict, dataclass, field, replace
 
 from tokenmill import storage
 from tokenmill.backends.queues import accounting_access
+from tokenmill.config.values import build
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.sites.billing import QUOTE_JSON, AccountedJobs, Quote
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, Submission, controllers_of, submissions_of
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.reading import find_replaced_folders, folders_of
-from tokenmill.values import build
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__: list[str] = []
 

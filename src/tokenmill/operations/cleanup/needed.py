@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.errors import TokenmillError
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.run_folder.files.paths import has_manifest, is_job, parse_job_path
 from tokenmill.run_folder.files.places import read_run_id, resolve_links
 from tokenmill.run_folder.history import TrainingHistory
@@ -23,6 +22,7 @@ from tokenmill.run_folder.lineage import (
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
 from tokenmill.run_folder.republishing import list_publications
+from tokenmill.storage.names import RUN_JSON
 
 __all__: list[str] = []
 

@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.operations.cleanup.needed import NeededResults, is_complete
 from tokenmill.run_folder.files.layout import is_reference
 from tokenmill.run_folder.files.marks import mark_superseded
@@ -20,6 +19,7 @@ from tokenmill.run_folder.holds import IN_USE, read_holds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import find_earlier_calls, folders_of, list_job_folders
 from tokenmill.run_folder.starts import read_starts
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__: list[str] = []
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.config.values import unknown
 from tokenmill.errors import InputError
 from tokenmill.html.svg import plot_file
 from tokenmill.operations.curves.curve_files import AXES
@@ -14,7 +15,6 @@ from tokenmill.operations.curves.figures import find_unit, line_points
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

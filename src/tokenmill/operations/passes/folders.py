@@ -19,12 +19,12 @@ from tokenmill import storage
 from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import IdentityError, TokenmillError
 from tokenmill.executors.launch import Executor
-from tokenmill.object_store.names import RUN_JSON
 from tokenmill.operations.cancel import end_tasks
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.reading import driver_of
+from tokenmill.storage.names import RUN_JSON
 
 __all__: list[str] = []
 

@@ -24,13 +24,13 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from tokenmill import errors, storage
+from tokenmill.config.values import plain
 from tokenmill.run_folder.files.layout import PER_GROUP, group_name
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Task
 from tokenmill.run_folder.jobs.ports import declare_kind, entry_name, role
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import Workload, workload, workload_of
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

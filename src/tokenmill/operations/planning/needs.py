@@ -4,7 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tokenmill import storage, system
+from tokenmill import storage
+from tokenmill.base import system
 from tokenmill.errors import InputError
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.executors.launch import Executor

@@ -19,14 +19,14 @@ from tokenmill import storage
 from tokenmill.backends.queues import queue_access, queue_of
 from tokenmill.errors import MissingExtraError, TokenmillError
 from tokenmill.executors.waiting.submissions import QueueAnswer
-from tokenmill.object_store.confinement import is_inside
-from tokenmill.object_store.names import MANIFEST_JSON, RUN_JSON
 from tokenmill.operations.cost import prices_of, total
 from tokenmill.operations.job_labels import shards_done, state_label, state_of_run
 from tokenmill.operations.runs.remaining import RunEta, done_share, estimate_run
 from tokenmill.operations.watch import JobView, Watcher
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.reading import driver_of, read_run
+from tokenmill.storage.confinement import is_inside
+from tokenmill.storage.names import MANIFEST_JSON, RUN_JSON
 
 __all__ = ["MAX_DEPTH", "RunSummary", "RunWatch", "find_runs", "poll_all"]
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
-from tokenmill import system
+from tokenmill.base import system
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, check_range
 
 __all__ = ["BudgetConfig"]
 

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Place
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.html import units
@@ -77,7 +77,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
         InputError: the documents are not there.
     """
     place = draft.place
-    budget = config.build(BudgetConfig, draft.budget or {}, place.at("budget"))
+    budget = yaml_values.build(BudgetConfig, draft.budget or {}, place.at("budget"))
     if draft.need_inputs and not draft.inputs.get(_PREFERENCES):
         draft = _without_preferences(draft)
     roles = {name: _role(draft, name) for name in draft.jobs}
@@ -152,7 +152,7 @@ def _fit_to_entry(options: Mapping[str, Any], job: JobValues, place: Place) -> t
     """Return the options of a role as the config of a job's entry takes them, and those that it lacks."""
     if not options:
         return {}, []
-    function, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
+    function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
     field = role_of(function).config_at
     owner = typing.get_type_hints(cls).get(field) if field else cls
     known = {each.name for each in dataclasses.fields(owner)} if dataclasses.is_dataclass(owner) else set()
@@ -227,8 +227,8 @@ def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
 
 def _page_seconds(job: JobValues, place: Place) -> float:
     """Return the CPU seconds that a job takes for a GB of compressed pages."""
-    function, cls = config.load_entry(str(job.get("entry")), str(place.at("entry")))
-    workload = workload_of(function, config.build(cls, job.get("config") or {}, place.at("config")))
+    function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
+    workload = workload_of(function, yaml_values.build(cls, job.get("config") or {}, place.at("config")))
     return workload.seconds_per_gb if workload else 0.0
 
 
@@ -303,7 +303,7 @@ class _Sizes:
                 "report_text_bytes": split.tokenizer_bytes // 50,
             },
             "tokens": {"heldout_share": rounded(min(0.1, heldout))},
-            "size": config.plain(split.sizing),
+            "size": yaml_values.plain(split.sizing),
             "examples": {"max_tokens": seq_len, "max_total_tokens": split.sft_tokens},
             "sft": self._tuning(split.sft_tokens, rate),
             "pairs": {"max_tokens": seq_len, "max_total_tokens": split.dpo_tokens},

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import values
+from tokenmill.config import values
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.text import TextAmount, rounded
 from tokenmill.tokens.usual_sizes import BUDGET_BYTES_PER_TOKEN

@@ -7,12 +7,12 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tokenmill import paths
 from tokenmill.listing.file_types import InputKind, find_type, survey_input
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.run_folder.jobs.plan import is_splittable
+from tokenmill.storage import paths
 
 __all__ = ["Reading", "TextAmount", "amount_of", "reading_of", "rounded"]
 

@@ -5,10 +5,11 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from tokenmill import paths, storage
+from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.inputs.data_names import is_dataset_name
 from tokenmill.listing.hub_dataset import list_data_paths, splits_by_name
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

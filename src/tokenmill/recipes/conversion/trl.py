@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS, convert_policy, is_for_open_r1
 from tokenmill.recipes.conversion.trl_rows import build_examples_job
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.references import Reference
-from tokenmill.values import unknown
 
 __all__: list[str] = []
 

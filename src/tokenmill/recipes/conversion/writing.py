@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.nanotron import convert_nanotron
@@ -29,8 +29,8 @@ def convert_config(url: str, *, num_gpus: int | None = None, trainer: str | None
     Raises:
         ConfigError: the file is no such config, one of its values is wrong, or an option is missing.
     """
-    repeated: list[config.Path] = []
-    values = config.load_yaml(url, repeated=repeated)
+    repeated: list[yaml_values.Path] = []
+    values = yaml_values.load_yaml(url, repeated=repeated)
     root = Section({str(key): value for key, value in values.mapping.items()}, values.place)
     result = _convert_root(root, num_gpus, trainer)
     for path in dict.fromkeys(repeated):
@@ -121,7 +121,9 @@ def format_recipe(result: Conversion, name: str) -> str:
         node = _build_node({key: value}, depth=0)
         text += "\n" + yaml.serialize(node, width=2 * _WIDTH, allow_unicode=True)
     source = result.config.place.source
-    values = config.Values(config.parse_yaml(text, source).mapping, config.Place(f"the recipe for {source}"))
+    values = yaml_values.Values(
+        yaml_values.parse_yaml(text, source).mapping, yaml_values.Place(f"the recipe for {source}")
+    )
     # Loading opens local inputs, but only the values are checked here.
     values.mapping["inputs"] |= {key: None for key, paths in result.inputs.items() if paths}
     try:

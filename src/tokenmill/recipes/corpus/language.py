@@ -14,8 +14,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import config, storage
-from tokenmill.config import Place
+from tokenmill import storage
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.data import fineweb2
 from tokenmill.data.filters.fineweb2_languages import rules_of
 from tokenmill.data.filters.language import LanguageConfig
@@ -206,7 +207,7 @@ def _with_rules(
 ) -> RecipeDraft:
     """Replace a run of quality filters by those of the languages."""
     for block in filters:  # so that an error names the block where the user wrote it
-        config.build(_find_config_class(block), block.values, block.place)
+        yaml_values.build(_find_config_class(block), block.values, block.place)
     written = [dict(block.values) for block in filters]
     has_english = any(language.code == ENGLISH for language in labels.values())
     chains = {}
@@ -238,7 +239,7 @@ def _find_config_class(block: _Block) -> type:
 
 def _choose_filters(filters: Sequence[_Block], language: NamedLanguage, has_english: bool) -> list[_Values]:
     """Return a language's form of those of FineWeb2's filters that the recipe has, in FineWeb2's order."""
-    published = {each.kind: config.plain(each) for each in fineweb2.choose_filters(language.code)}
+    published = {each.kind: yaml_values.plain(each) for each in fineweb2.choose_filters(language.code)}
     chosen = [
         _merge(values, block) for kind, values in published.items() for block in filters if block.kind == kind
     ]
@@ -255,7 +256,7 @@ def _choose_filters(filters: Sequence[_Block], language: NamedLanguage, has_engl
 
 def _merge(published: _Values, block: _Block) -> _Values:
     """Return FineWeb2's options of a filter, but for those that the recipe or ``--set`` gives."""
-    defaults = config.plain(_find_config_class(block)())
+    defaults = yaml_values.plain(_find_config_class(block)())
     tuned = {key for key in published if published[key] != defaults[key]} - {"language"}
     if tuned <= block.values.keys():  # no threshold is left that needs FineWeb2's word splitter
         return dict(block.values)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import expand_overrides
@@ -47,9 +47,9 @@ class RecipeOption:
             return tuple(key.removesuffix("+") for key in self.set)
         return (self.key,) if isinstance(self.key, str) else self.key
 
-    def list_overrides(self) -> list[config.Override]:
+    def list_overrides(self) -> list[yaml_values.Override]:
         """Return the overrides of ``set``, whose keys may be short."""
-        return [config.Override.from_value(key, value) for key, value in self.set.items()]
+        return [yaml_values.Override.from_value(key, value) for key, value in self.set.items()]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,25 +57,25 @@ class _OptionsSection:
     options: tuple[str | RecipeOption, ...] | None
 
 
-def list_presets(values: config.Values) -> list[config.Override]:
+def list_presets(values: yaml_values.Values) -> list[yaml_values.Override]:
     """Return the overrides of all switches of a recipe file, with their full keys."""
     options = filter(None, read_options(values).values())
     return expand_overrides(values, [each for option in options for each in option.list_overrides()])
 
 
-def read_options(values: config.Values) -> dict[str, RecipeOption | None]:
+def read_options(values: yaml_values.Values) -> dict[str, RecipeOption | None]:
     """Return the declared options by their names with dashes; None stands for a standard option.
 
     Raises:
         ConfigError: the section is malformed, has a name twice, or names an unknown standard option.
     """
-    section = config.build(_OptionsSection, {"options": values.mapping.get("options")}, values.place)
+    section = yaml_values.build(_OptionsSection, {"options": values.mapping.get("options")}, values.place)
     options: dict[str, RecipeOption | None] = {}
     for index, item in enumerate(section.options or ()):
         where = str(values.place.at("options", index))
         name = find_standard_name(item) if isinstance(item, str) else item.name.replace("_", "-")
         if isinstance(item, str) and name not in STANDARD_OPTIONS:
-            near = config.nearest(item, STANDARD_OPTIONS)
+            near = yaml_values.nearest(item, STANDARD_OPTIONS)
             raise ConfigError(
                 f"{item!r} is no standard option",
                 where=where,

@@ -6,8 +6,8 @@ import re
 import shlex
 from dataclasses import replace
 
-from tokenmill import config
-from tokenmill.custom import add_module_folder, is_on_path
+from tokenmill.config import yaml_values
+from tokenmill.config.custom import add_module_folder, is_on_path
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 
@@ -41,7 +41,7 @@ def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
             fix = f"{weights.option} {','.join(['1.0'] * len(items))}"
             raise ConfigError("each reward function needs one number", where=f"{flag} {weights}", fix=fix)
         items = [item | {"weight": float(number)} for item, number in zip(items, numbers, strict=True)]
-    return replace(flag, words=(config.format_value(items, str(flag)),))
+    return replace(flag, words=(yaml_values.format_value(items, str(flag)),))
 
 
 def _describe_reward(item: str, flag: TypedFlag) -> dict[str, object]:

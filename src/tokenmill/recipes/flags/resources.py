@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.config import Override
+from tokenmill.base.quantities import parse_duration, parse_size
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
-from tokenmill.quantities import parse_duration, parse_size
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import find_standard_name

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from tokenmill.config import Override
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline

@@ -3,20 +3,21 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tokenmill import config, storage
+from tokenmill import storage
+from tokenmill.config import yaml_values
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.typed import TypedFlag
 
 __all__: list[str] = []
 
 
-def assign_text_columns(flag: TypedFlag, text_keys: Sequence[config.Path]) -> list[config.Override]:
+def assign_text_columns(flag: TypedFlag, text_keys: Sequence[yaml_values.Path]) -> list[yaml_values.Override]:
     """Return the overrides that give several columns to some readers."""
     first, *others = dict.fromkeys(flag.read_words())
     overrides = []
     for path in text_keys:
-        overrides.append(config.Override.from_value(".".join(path), first))
-        overrides.append(config.Override.from_value(".".join((*path[:-1], "more_text_keys")), others))
+        overrides.append(yaml_values.Override.from_value(".".join(path), first))
+        overrides.append(yaml_values.Override.from_value(".".join((*path[:-1], "more_text_keys")), others))
     return overrides
 
 

@@ -13,8 +13,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Override
+from tokenmill.config import yaml_values
+from tokenmill.config.values import is_opposite
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.built_in import describe_built_in
 from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_flags, is_computed, read_tokens
@@ -39,7 +40,6 @@ from tokenmill.recipes.keys.walking import list_members
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import read_section
-from tokenmill.values import is_opposite
 
 __all__: list[str] = []
 
@@ -61,7 +61,7 @@ _OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
 
 def translate_flags(
-    values: config.Values,
+    values: yaml_values.Values,
     flags: Sequence[TypedFlag],
     nodes: NodeFacts,
     own: Collection[str] = (),
@@ -228,7 +228,7 @@ class _Translator:
                 )
         added = []
         for name, value in computed.items():
-            added += self.translate(name, TypedFlag(name, (config.format_value(value, name),)), jobs)
+            added += self.translate(name, TypedFlag(name, (yaml_values.format_value(value, name),)), jobs)
         for each in added:
             if self.preview([*overrides, each, *later]).jobs != self.preview([*given, each]).jobs:
                 what = f"--set replaces {each}, which is computed from a flag"
@@ -369,7 +369,7 @@ class _Translator:
         return expand_overrides(self.outline.values, option.list_overrides()) if flag.read_switch() else []
 
     def _translate_standard(
-        self, name: str, flag: TypedFlag, targets: Sequence[config.Path], jobs: Sequence[str]
+        self, name: str, flag: TypedFlag, targets: Sequence[yaml_values.Path], jobs: Sequence[str]
     ) -> list[Override]:
         option = STANDARD_OPTIONS[name]
         if name == "reward-weights":  # without --reward, which would have taken them
@@ -404,7 +404,7 @@ class _Translator:
             overrides += self.translate(option.implies, TypedFlag(option.implies), jobs)
         return overrides
 
-    def _drop_chunks(self, schedule: config.Path) -> list[Override]:
+    def _drop_chunks(self, schedule: yaml_values.Path) -> list[Override]:
         """Return the override for a schedule that is not interleaved, in a recipe whose own schedule is."""
         path = (*schedule[:-1], "chunks_per_rank")
         is_typed = any(name.endswith("chunks-per-rank") for name in self.flags)
@@ -412,13 +412,13 @@ class _Translator:
             [Override.from_value(".".join(path), 1)] if self.outline.is_written(path) and not is_typed else []
         )
 
-    def _expand(self, key: str, flag: TypedFlag) -> config.Path:
+    def _expand(self, key: str, flag: TypedFlag) -> yaml_values.Path:
         """Return the full form of a key; an error quotes the flag's value with it."""
         text = " ".join(flag.words) or "true"
         override = Override(Override.from_value(key, None).path, text, text, is_merge=False)
         return expand_overrides(self.outline.values, [override])[0].path
 
-    def _assign(self, path: config.Path, flag: TypedFlag) -> Override:
+    def _assign(self, path: yaml_values.Path, flag: TypedFlag) -> Override:
         value: Any
         if path[0] == "inputs":
             words = flag.read_words()
@@ -429,7 +429,9 @@ class _Translator:
             value = flag.read_value(key.schema if key else _find_item_schema(parent))
         # Messages and the saved command quote the override, so it keeps the user's spelling if it can.
         text = flag.words[0] if flag.words else ""
-        if re.fullmatch(r"[\w./][\w./:+*-]*", text) and repr(config.parse_value(text, "")) == repr(value):
+        if re.fullmatch(r"[\w./][\w./:+*-]*", text) and repr(yaml_values.parse_value(text, "")) == repr(
+            value
+        ):
             return Override(path, value, text, is_merge=False)
         return Override.from_value(".".join(path), value)
 
@@ -486,7 +488,7 @@ class _Translator:
         )
 
 
-def _is_advised_against(name: str, path: config.Path) -> bool:
+def _is_advised_against(name: str, path: yaml_values.Path) -> bool:
     """Return whether a word with a known meaning has matched a key deep inside some other option."""
     return bool(find_advice(name)) and len(path) > len(("jobs", "JOB", "config", "OPTION"))
 
@@ -505,7 +507,7 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
     text = " ".join(flag.words)
     known = _OWN_VALUES.get(name, {})
     if name == "max-grad-norm" and re.fullmatch(r"-?\d+\.?\d*", text) and float(text) <= 0:
-        return replace(flag, words=(config.format_value(NO_CLIPPING, name),))
+        return replace(flag, words=(yaml_values.format_value(NO_CLIPPING, name),))
     if name == "lora-target-modules":
         items = [known.get(item, item) for item in flag.read_items()]
         items = [] if items == ["all-linear"] else items
@@ -515,4 +517,4 @@ def _in_own_words(name: str, flag: TypedFlag) -> TypedFlag:
         return replace(flag, words=(known[text.lower()],))
     else:
         return flag
-    return replace(flag, words=(config.format_value(items, str(flag)),))
+    return replace(flag, words=(yaml_values.format_value(items, str(flag)),))

@@ -4,7 +4,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.keys.schema import Schema, referred_name
 from tokenmill.recipes.keys.walking import list_members
@@ -113,7 +113,7 @@ class TypedFlag:
                 inner = members["array"].get("items")
                 inner = inner if isinstance(inner, dict) else {}
                 return [TypedFlag(self.name, (item,)).read_value(inner) for item in items]
-        return config.parse_value(self.read_word(), str(self))
+        return yaml_values.parse_value(self.read_word(), str(self))
 
 
 def _name_type(schema: Schema) -> str:

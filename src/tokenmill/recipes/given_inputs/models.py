@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME
+from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError
 from tokenmill.inputs.checkpoint_names import (
     StepName,

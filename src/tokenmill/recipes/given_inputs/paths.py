@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Override, Place
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Override, Place
 from tokenmill.errors import InputError
 from tokenmill.inputs.data_names import resolve_dataset
 from tokenmill.inputs.downloads import NAMED_INPUTS
@@ -51,9 +51,9 @@ def pin_paths(url: str, overrides: Sequence[str]) -> tuple[Override, ...]:
     Raises:
         InputError: a variable in an override is not set.
     """
-    file = config.load_yaml(url).mapping
+    file = yaml_values.load_yaml(url).mapping
     inputs = file["inputs"] if isinstance(file.get("inputs"), Mapping) else {}
-    parsed = config.parse_overrides(overrides)
+    parsed = yaml_values.parse_overrides(overrides)
     named = {each.key.removeprefix("sweep.") for each in parsed}
     added = []
     for name, value in inputs.items():
@@ -66,7 +66,7 @@ def pin_paths(url: str, overrides: Sequence[str]) -> tuple[Override, ...]:
 
 def expand_override_paths(url: str, overrides: Sequence[Override]) -> list[Override]:
     """Return the full overrides of a recipe file with their paths expanded; raises as ``pin_paths``."""
-    jobs = config.load_yaml(url).mapping.get("jobs")
+    jobs = yaml_values.load_yaml(url).mapping.get("jobs")
     return [_expand_override(each, jobs if isinstance(jobs, Mapping) else {}) for each in overrides]
 
 
@@ -78,7 +78,7 @@ def _expand_override(override: Override, jobs: Jobs) -> Override:
     return Override.from_value(override.key, value).with_merge(override.is_merge)
 
 
-def _expand(value: Any, keys: config.Path, jobs: Jobs, place: Place) -> Any:
+def _expand(value: Any, keys: yaml_values.Path, jobs: Jobs, place: Place) -> Any:
     """Return the value at some keys of a recipe with its paths expanded."""
     if isinstance(value, Mapping):
         return {key: _expand(item, (*keys, str(key)), jobs, place.at(key)) for key, item in value.items()}
@@ -91,7 +91,7 @@ def _expand(value: Any, keys: config.Path, jobs: Jobs, place: Place) -> Any:
     return expand_path(value, str(place))
 
 
-def _holds_path(keys: config.Path, jobs: Jobs) -> bool:
+def _holds_path(keys: yaml_values.Path, jobs: Jobs) -> bool:
     if keys[0] == "inputs" or keys == ("benchmarks", "tasks"):
         return True
     if "options" in keys:  # they go to the user's own code, which may mean the variables of its node

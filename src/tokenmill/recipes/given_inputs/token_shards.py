@@ -4,7 +4,6 @@ import re
 import shlex
 from collections.abc import Mapping
 
-from tokenmill import paths
 from tokenmill.errors import InputError
 from tokenmill.inputs.finder import format_flag, input_url
 from tokenmill.inputs.run_results import find_heldout, find_shards, is_run_folder, open_result
@@ -16,6 +15,7 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.marks import refuse_released
 from tokenmill.run_folder.jobs.sources import files_of_port
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage import paths
 
 __all__: list[str] = []
 

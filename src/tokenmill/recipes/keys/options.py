@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.recipes.keys.schema import Schema, TypeSchemaBuilder
 from tokenmill.recipes.keys.walking import ABSENT, walk_keys
 from tokenmill.run_folder.jobs.job import Job
@@ -19,7 +19,7 @@ _JOB_SECTIONS = ("resources", "sharding", "tolerance")
 class OptionKey:
     """A place in a recipe that takes a value."""
 
-    path: config.Path
+    path: yaml_values.Path
     is_written: bool
     """Whether the recipe has a value there."""
     is_open: bool = False
@@ -36,14 +36,16 @@ def find_job_keys(name: str, job: Mapping[str, Any], *, references: bool = False
         MissingExtraError: it needs a package that is not installed.
     """
     entry = str(job.get("entry"))
-    cls = None if _is_reference(entry) else config.load_entry(entry, f"jobs.{name}.entry")[1]
+    cls = None if _is_reference(entry) else yaml_values.load_entry(entry, f"jobs.{name}.entry")[1]
     yield from find_keys(cls, job.get("config"), ("jobs", name, "config"), references=references)
     hints = typing.get_type_hints(Job)
     for section in _JOB_SECTIONS:
         yield from find_keys(hints[section], job.get(section), ("jobs", name, section), references=references)
 
 
-def find_keys(hint: Any, written: Any, path: config.Path, *, references: bool = False) -> Iterator[OptionKey]:
+def find_keys(
+    hint: Any, written: Any, path: yaml_values.Path, *, references: bool = False
+) -> Iterator[OptionKey]:
     """Yield a key and all below it, by its type and by the value that is written there, or None.
 
     A reference is left out, since it follows the value that it copies; ``references`` yields only those.

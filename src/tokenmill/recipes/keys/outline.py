@@ -4,7 +4,7 @@ import functools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
@@ -29,7 +29,7 @@ def read_mapping(parent: Mapping[str, Any], key: str) -> Mapping[str, Any]:
 class RecipeOutline:
     """A recipe as it is written. Entries are imported only when a role or a key is asked for."""
 
-    def __init__(self, values: config.Values) -> None:
+    def __init__(self, values: yaml_values.Values) -> None:
         self.values = values
         self.inputs = read_mapping(values.mapping, "inputs")
         written = read_mapping(values.mapping, "jobs")
@@ -54,7 +54,7 @@ class RecipeOutline:
         return {name: JobKind(role=role.name, config_at=role.config_at) for name, role in roles.items()}
 
     @functools.cached_property
-    def keys(self) -> dict[config.Path, OptionKey]:
+    def keys(self) -> dict[yaml_values.Path, OptionKey]:
         """The keys of all jobs, and of the sections that have options."""
         keys = [key for name, job in self.jobs.items() for key in find_job_keys(name, job)]
         keys += find_keys(TrackingConfig, None, ("tracking",))
@@ -77,7 +77,7 @@ class RecipeOutline:
             return [name for name, kind in self.kinds.items() if kind.is_training]
         return [name for name, kind in self.kinds.items() if role in ("*", kind.role)]
 
-    def find_targets(self, option: StandardOption, only: Collection[str] = ()) -> list[config.Path]:
+    def find_targets(self, option: StandardOption, only: Collection[str] = ()) -> list[yaml_values.Path]:
         """Return the keys that an option means. Of several jobs, those in ``only`` are taken if any is."""
         for candidate in option.keys.split():
             role, _, names = candidate.rpartition(":")
@@ -89,14 +89,14 @@ class RecipeOutline:
                 return found
         return []
 
-    def is_written(self, path: config.Path) -> bool:
+    def is_written(self, path: yaml_values.Path) -> bool:
         """Return whether the recipe has a value for a key."""
         mapping: Mapping[str, Any] = self.values.mapping
         for key in path[:-1]:
             mapping = read_mapping(mapping, key)
         return path[-1] in mapping
 
-    def _find_in_job(self, job: str, names: Sequence[str]) -> config.Path:
+    def _find_in_job(self, job: str, names: Sequence[str]) -> yaml_values.Path:
         for name in names:
             for start in ("config", self.kinds[job].options_key):
                 path = ("jobs", job, *f"{start}.{name}".removesuffix("?").split("."))

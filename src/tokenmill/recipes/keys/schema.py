@@ -10,8 +10,8 @@ import typing
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill.quantities import PATTERNS
-from tokenmill.values import ByName, find_quantity
+from tokenmill.base.quantities import PATTERNS
+from tokenmill.config.values import ByName, find_quantity
 
 __all__: list[str] = []
 

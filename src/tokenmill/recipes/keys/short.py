@@ -15,8 +15,8 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Override, parse_overrides
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
@@ -40,7 +40,7 @@ _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6
 
 
-def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[Override]:
+def expand_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> list[Override]:
     """Return the overrides of a recipe file with their full keys; a full key stays as it is.
 
     Raises:
@@ -51,14 +51,14 @@ def expand_overrides(values: config.Values, overrides: Sequence[str]) -> list[Ov
         path = override.path
         prefix = path[:1] if _is_swept(path) else ()
         if prefix and len(path) == 2 and difflib.get_close_matches(path[1], _names(SweepOptions), 1, 0.9):
-            raise config.unknown("option of a sweep", path[1], _names(SweepOptions), override.origin)
+            raise yaml_values.unknown("option of a sweep", path[1], _names(SweepOptions), override.origin)
         full = prefix + _expand(values, path[len(prefix) :], override)
         expanded.append(override.with_path(full))
         values = preview_overrides(values, expanded[-1:])  # it may add a block whose option a later one names
     return expanded
 
 
-def preview_overrides(values: config.Values, overrides: Sequence[str]) -> config.Values:
+def preview_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> yaml_values.Values:
     """Return a recipe file with the overrides of its own jobs and sections; errors are left to the loader.
 
     Those of inputs, of a sweep, of its members and of other jobs that the loader adds are left out.
@@ -68,7 +68,7 @@ def preview_overrides(values: config.Values, overrides: Sequence[str]) -> config
         is_added_job = section == "jobs" and rest and rest[0] not in read_mapping(values.mapping, "jobs")
         if section in values.mapping and section not in ("inputs", "sweep") and not is_added_job:
             with contextlib.suppress(ConfigError):
-                values = config.override(values, [override])
+                values = yaml_values.override(values, [override])
     return values
 
 
@@ -88,12 +88,12 @@ def find_model_input(inputs: Collection[str]) -> str:
     return next((name for name in MODEL_INPUTS if name in inputs), "model")
 
 
-def _is_swept(path: config.Path) -> bool:
+def _is_swept(path: yaml_values.Path) -> bool:
     """Return whether a key is one that ``--sweep`` varies, and not an option of the sweep."""
     return path[0] == "sweep" and len(path) > 1 and path[1] not in _names(SweepOptions)
 
 
-def _expand(values: config.Values, path: config.Path, override: Override) -> config.Path:
+def _expand(values: yaml_values.Values, path: yaml_values.Path, override: Override) -> yaml_values.Path:
     outline = RecipeOutline(values)
     inputs = outline.inputs
     jobs = outline.jobs
@@ -124,8 +124,8 @@ def _expand(values: config.Values, path: config.Path, override: Override) -> con
 
 
 def _find_by_meaning(
-    outline: RecipeOutline, keys: Sequence[OptionKey], path: config.Path, override: Override
-) -> config.Path:
+    outline: RecipeOutline, keys: Sequence[OptionKey], path: yaml_values.Path, override: Override
+) -> yaml_values.Path:
     """Return the key for the name of a standard option, such as TRL's ``max_length``; empty if it is none.
 
     Raises:
@@ -155,7 +155,7 @@ def _find_by_meaning(
     return ()
 
 
-def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) -> config.Path:
+def _choose(keys: Sequence[OptionKey], path: yaml_values.Path, override: Override) -> yaml_values.Path:
     """Return the one key that a short one fits."""
     keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
     found = [key.path for key in keys if _fits(path, key.path)]
@@ -177,7 +177,7 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) ->
         )
     is_known = any(path[0] in key.path for key in keys)
     if not is_known and difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.8):
-        raise config.unknown("key", path[0], RECIPE_KEYS, _as_typed(override))
+        raise yaml_values.unknown("key", path[0], RECIPE_KEYS, _as_typed(override))
     near = _find_near(keys, path)
     raise ConfigError(
         f"unknown key {'.'.join(path)!r}",
@@ -189,12 +189,12 @@ def _choose(keys: Sequence[OptionKey], path: config.Path, override: Override) ->
     )
 
 
-def _fits(short: config.Path, full: config.Path) -> bool:
+def _fits(short: yaml_values.Path, full: yaml_values.Path) -> bool:
     remaining = iter(full[:-1])
     return full[-1] in _SYNONYMS.get(short[-1], short[-1:]) and all(part in remaining for part in short[:-1])
 
 
-def _find_near(keys: Sequence[OptionKey], path: config.Path) -> list[config.Path]:
+def _find_near(keys: Sequence[OptionKey], path: yaml_values.Path) -> list[yaml_values.Path]:
     """Return up to three full keys that a misspelt or shortened one may stand for."""
     word = path[-1].replace("-", "_").removesuffix("_limit")
     close = difflib.get_close_matches(word, {key.path[-1] for key in keys}, 2, 0.7)
@@ -212,10 +212,10 @@ def _names(cls: type[Any]) -> list[str]:
     return [item.name for item in dataclasses.fields(cls)]
 
 
-def _as_typed(override: Override, other: config.Path = ()) -> str:
+def _as_typed(override: Override, other: yaml_values.Path = ()) -> str:
     """Return an override as an option of the command line, with its own key or another."""
     path = override.path
     if _is_swept(path) and isinstance(override.value, list):
-        items = ",".join(config.format_value(item, override.origin) for item in override.value)
+        items = ",".join(yaml_values.format_value(item, override.origin) for item in override.value)
         return "--sweep " + shlex.quote(f"{'.'.join(other or path[1:])}={items}")
     return override.with_path(other or path).option

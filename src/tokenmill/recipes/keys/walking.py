@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.recipes.keys.schema import Schema, read_cases, referred_name
 
 __all__: list[str] = []
@@ -19,12 +19,12 @@ _MAX_DEPTH = 10
 class SchemaKey:
     """A key that ``--set`` takes."""
 
-    path: config.Path
+    path: yaml_values.Path
     schema: Schema
     value: Any
     """The written value, or ``ABSENT``."""
     is_innermost: bool
-    part_of: config.Path
+    part_of: yaml_values.Path
     """The outermost optional config above it that is off; empty if there is none."""
 
     @property
@@ -44,8 +44,8 @@ def walk_keys(
     schema: Schema,
     definitions: Schema,
     value: Any = ABSENT,
-    path: config.Path = (),
-    part_of: config.Path = (),
+    path: yaml_values.Path = (),
+    part_of: yaml_values.Path = (),
 ) -> Iterator[SchemaKey]:
     """Yield the key at a path, and then all below it. Written values select entries, kinds and list items."""
     children = _find_children(schema, value, definitions) if len(path) < _MAX_DEPTH else {}
@@ -93,7 +93,7 @@ def _find_other_field(mapping: Schema, key: str) -> Schema:
     """Return the schema of a written key that is no field: a name that the user chose, or a mistake."""
     others = mapping.get("additionalProperties", {})
     if others is False and "patternProperties" not in mapping:
-        near = config.nearest(key, mapping["properties"])
+        near = yaml_values.nearest(key, mapping["properties"])
         return {"description": f"Unknown key; {near}" if near else "Unknown key."}
     return others or {}
 

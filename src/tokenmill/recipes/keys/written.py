@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill import config
+from tokenmill.config import yaml_values
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__: list[str] = []
@@ -15,18 +15,18 @@ def find_origin(recipe: Recipe, job: str) -> str:
     return swept.origin if swept else job
 
 
-def has_value(values: Any, path: config.Path) -> bool:
+def has_value(values: Any, path: yaml_values.Path) -> bool:
     """Return whether nested mappings have a value under these keys."""
     for key in path:
         values = values.get(key) if isinstance(values, Mapping) else None
     return values is not None
 
 
-def is_overridden(recipe: Recipe, job: str, key: config.Path, overrides: Sequence[str]) -> bool:
+def is_overridden(recipe: Recipe, job: str, key: yaml_values.Path, overrides: Sequence[str]) -> bool:
     """Return whether an override or the sweep sets a key of a job, by itself or within a mapping."""
-    given = config.parse_overrides(overrides)
+    given = yaml_values.parse_overrides(overrides)
     if recipe.sweep and job in recipe.sweep.jobs:  # the record of a sweep has its values as text
-        given += config.parse_overrides(
+        given += yaml_values.parse_overrides(
             f"{name}={value}" for name, value in recipe.sweep.jobs[job].values.items()
         )
     paths = [("jobs", name, *key) for name in (job, find_origin(recipe, job))]

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill import config
-from tokenmill.config import Place
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.building import with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
@@ -88,5 +88,5 @@ def _references(value: Any, copies: Mapping[str, Sequence[str]], place: Place) -
     if match[1] not in copies:
         if not {"inputs", "after"} & set(place.path[2:3]):  # in a config it may be a glob
             return {}
-        raise config.unknown("swept job", match[1], copies, place)
+        raise yaml_values.unknown("swept job", match[1], copies, place)
     return {name.removeprefix(f"{match[1]}-"): name + (match[2] or "") for name in copies[match[1]]}

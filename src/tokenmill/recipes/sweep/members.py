@@ -7,8 +7,8 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
-from tokenmill import config
-from tokenmill.config import Override
+from tokenmill.config import yaml_values
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.building import build_job, with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
@@ -25,7 +25,7 @@ Finish = Callable[[RecipeDraft], Recipe]
 
 
 def load_sweep(
-    section: SweepSection, values: config.Values, overrides: Sequence[str], read: Read, finish: Finish
+    section: SweepSection, values: yaml_values.Values, overrides: Sequence[str], read: Read, finish: Finish
 ) -> Recipe:
     """Return the one recipe of all members of a sweep.
 
@@ -52,7 +52,7 @@ def load_sweep(
     for override in of_copies:
         name = override.path[1]
         if name not in merged.copies:
-            raise config.unknown("job", name, {*merged.copies, *written.jobs}, override.origin)
+            raise yaml_values.unknown("job", name, {*merged.copies, *written.jobs}, override.origin)
         if _reads_copy(override, merged.copies.keys() - written.jobs.keys()):
             rewirings.append(override)
         else:
@@ -128,7 +128,7 @@ def _moved(error: ConfigError | InputError, where: str) -> Exception:
     return type(error)(error.what, where=where, expected=error.expected, got=error.got, fix=error.fix)
 
 
-def _as_written(values: config.Values) -> RecipeDraft:
+def _as_written(values: yaml_values.Values) -> RecipeDraft:
     """Return the jobs of a file unchecked, since their references may need the overrides."""
     jobs = values.mapping.get("jobs")
     named = jobs.items() if isinstance(jobs, Mapping) else ()
@@ -144,7 +144,7 @@ def _with_jobs(draft: RecipeDraft, names: Collection[str]) -> RecipeDraft:
     return replace(draft, jobs={name: job for name, job in draft.jobs.items() if name in names})
 
 
-def _may_name_copy(path: config.Path, section: SweepSection, written: RecipeDraft) -> bool:
+def _may_name_copy(path: yaml_values.Path, section: SweepSection, written: RecipeDraft) -> bool:
     """Return whether an override names no job of the file, but one that ends as the name of a copy does."""
     if path[0] != "jobs" or len(path) < 2 or path[1] in written.jobs:
         return False
@@ -166,12 +166,12 @@ def _reads_copy(override: Override, copies: Collection[str]) -> bool:
     return any(str(each).partition(".")[0] in copies for each in named)
 
 
-def _rewire(recipe: Recipe, overrides: Sequence[Override], place: config.Place) -> Recipe:
+def _rewire(recipe: Recipe, overrides: Sequence[Override], place: yaml_values.Place) -> Recipe:
     """Return the merged recipe with overrides of the ``inputs`` and the ``after`` of its jobs."""
     if not overrides:
         return recipe
     edges = {job.name: {"inputs": dict(job.inputs), "after": list(job.after)} for job in recipe.jobs}
-    changed = config.override(config.Values({"jobs": edges}, place), overrides)
+    changed = yaml_values.override(yaml_values.Values({"jobs": edges}, place), overrides)
     jobs = []
     for job in recipe.jobs:
         own = {"entry": job.entry, **changed.mapping["jobs"][job.name]}

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
-from tokenmill import config
-from tokenmill.config import Override, Place, parse_overrides
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.config import yaml_values
+from tokenmill.config.values import check_range
+from tokenmill.config.yaml_values import Override, Place, parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range
 
 __all__ = [
     "Axis",
@@ -86,7 +86,7 @@ class Axis:
     """The line of the file, or the option, that gave it."""
 
     @property
-    def path(self) -> config.Path:
+    def path(self) -> yaml_values.Path:
         """The parts of the key."""
         return self.choices[0].override.path
 
@@ -107,14 +107,14 @@ class _SweepOption(Override):
 
     typed: Sequence[str] = ()
 
-    def with_path(self, path: config.Path) -> Override:
+    def with_path(self, path: yaml_values.Path) -> Override:
         """As ``Override.with_path``; if a short key turns out to be an input, 007 and 1.10 are folders."""
         values = list(self.value)
         for index, text in enumerate(self.typed):
             is_respelled = isinstance(values[index], int | float) and _show(values[index]) != text
             if is_respelled and path[1:2] == ("inputs",):
                 values[index] = text
-        return Override(path, values, config.format_value(values, self.origin), self.is_merge)
+        return Override(path, values, yaml_values.format_value(values, self.origin), self.is_merge)
 
 
 def overrides_of_options(options: Sequence[str]) -> list[Override]:
@@ -172,8 +172,8 @@ def overrides_of_mapping(sweep: Mapping[str, Any]) -> list[Override]:
 
 
 def read_section(
-    values: config.Values, overrides: Sequence[str]
-) -> tuple[SweepSection | None, config.Values, list[Override]]:
+    values: yaml_values.Values, overrides: Sequence[str]
+) -> tuple[SweepSection | None, yaml_values.Values, list[Override]]:
     """Return a recipe's sweep, or None; and its file and its overrides without what belongs to the sweep.
 
     Raises:
@@ -185,7 +185,7 @@ def read_section(
     rest = replace(values, mapping={key: item for key, item in values.mapping.items() if key != _SECTION})
     section, place = _with_overrides(values, own)
     written = {key: value for key, value in section.items() if key in _OPTIONS}
-    options = config.build(SweepOptions, written, place)
+    options = yaml_values.build(SweepOptions, written, place)
     axes = tuple(_read_axis(key, section[key], place) for key in sorted(section) if key not in _OPTIONS)
     if not axes:
         if unused := [each for each in own if each.path[-1] in written]:
@@ -233,7 +233,9 @@ def _split(text: str, where: str) -> list[str]:
     return [item.strip() for item in items]
 
 
-def _with_overrides(values: config.Values, overrides: Sequence[Override]) -> tuple[dict[str, Any], Place]:
+def _with_overrides(
+    values: yaml_values.Values, overrides: Sequence[Override]
+) -> tuple[dict[str, Any], Place]:
     """Return the section with its overrides applied, and its place.
 
     Its keys have dots in them, so an override's path below the section is one key. Null removes a key.
@@ -273,7 +275,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
     path = key.removesuffix("+").split(".")
     is_below_section = path[0] in _SWEPT_SECTIONS and (len(path) > 1 or key.endswith("+"))
     if not is_below_section and key != "language":
-        is_option = len(path) == 1 and config.nearest(key, _OPTIONS)
+        is_option = len(path) == 1 and yaml_values.nearest(key, _OPTIONS)
         raise ConfigError(
             f"cannot sweep {key!r}",
             where=where,
@@ -285,7 +287,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
             "a sweep needs two values or more",
             where=where,
             expected=f"--sweep {key}=A,B or, in a file, {key}: [A, B]",
-            got=config.format_value(values, where),
+            got=yaml_values.format_value(values, where),
             fix=f"separate the values by commas, without brackets around them; for one: --set {key}=VALUE",
         )
     labelled = values.items() if isinstance(values, Mapping) else [(None, value) for value in values]
@@ -330,7 +332,7 @@ def _label(key: str, value: Any) -> str:
     kind = value.get("kind") if isinstance(value, Mapping) else value
     if isinstance(kind, str) and _LABEL.fullmatch(name := kind.rpartition(".")[2]) and name[0].isupper():
         word = name  # a class says more than the key that all values share
-    return f"{word}_{short_hash(config.format_value(value, key))}"
+    return f"{word}_{short_hash(yaml_values.format_value(value, key))}"
 
 
 def _show(value: Any) -> str:
@@ -338,7 +340,7 @@ def _show(value: Any) -> str:
     return (
         value
         if isinstance(value, str) and value and "," not in value
-        else config.format_value(value, _SECTION)
+        else yaml_values.format_value(value, _SECTION)
     )
 
 

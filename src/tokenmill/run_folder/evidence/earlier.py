@@ -9,7 +9,7 @@ Only this module reads tokenmill's own messages. Their words are those of releas
 import re
 from typing import Any
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__ = ["summary"]
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.object_store.pause import SharedPause
+from tokenmill.storage.pause import SharedPause
 
 __all__ = ["open_pause"]
 

@@ -15,7 +15,6 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.object_store.names import MANIFEST_JSON
 from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import (
@@ -26,6 +25,7 @@ from tokenmill.run_folder.files.paths import (
     split_job_url,
 )
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__ = ["pinned", "refresh_latest", "show_latest"]
 

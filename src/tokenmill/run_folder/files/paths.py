@@ -9,8 +9,8 @@ import re
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import step_folder
-from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
+from tokenmill.checkpoint.index import step_folder
+from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []
 

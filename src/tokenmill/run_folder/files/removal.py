@@ -3,7 +3,7 @@
 A run's folder may hold its user's own files and links, and a colleague may have written its records. So a
 file is removed only if
 
-- its path has no ``..``, and leads through no link below the run's folder (see ``object_store.beneath``);
+- its path has no ``..``, and leads through no link below the run's folder (see ``storage.beneath``);
 - it is a regular file, with a name that tokenmill gives to files of that kind.
 
 Any other file stays and is reported: to the command within ``collect_left``, and else in the log. A link is
@@ -23,12 +23,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill import storage
-from tokenmill.deferred import lazy_pattern
-from tokenmill.object_store import lookup
-from tokenmill.object_store.beneath import LinkError, open_beneath
-from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.files.paths import name_job, parse_job_path, split_job_url
+from tokenmill.storage import lookup
+from tokenmill.storage.beneath import LinkError, open_beneath
+from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
 
 __all__: list[str] = []
 

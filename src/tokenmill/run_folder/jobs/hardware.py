@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
-from tokenmill.values import check_range
 
 __all__ = ["Hardware", "read_hardware", "read_run_hardware"]
 

@@ -23,6 +23,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from tokenmill import storage
+from tokenmill.config.values import added, added_mapping, check_range
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.run_folder.files.events import Event, EventKind, plain_details, record_event
 from tokenmill.run_folder.files.layout import output_subfolder, reference_to
@@ -38,7 +39,6 @@ from tokenmill.run_folder.task.document_watch import DocumentWatch
 from tokenmill.run_folder.task.pace import Pace
 from tokenmill.run_folder.task.world import TaskWorld
 from tokenmill.telemetry import Counters, ProgressMeter, Report
-from tokenmill.values import added, added_mapping, check_range
 
 __all__ = [
     "GangPart",

@@ -17,13 +17,14 @@ import random
 from collections.abc import Mapping, Sequence, Set
 from typing import Any, overload
 
-from tokenmill import paths, storage
+from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
 from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes, with_other_inputs
+from tokenmill.storage import paths
 
 __all__ = ["SPLITTABLE", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast, get_args
 
+from tokenmill.config.values import Place, build, load_entry, nearest, unknown
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.run_folder.jobs.kinds import ROLE_FACTS, JobKind, PortContent, read_kind
-from tokenmill.values import Place, build, load_entry, nearest, unknown
 
 __all__ = [
     "MODEL_INPUTS",

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from tokenmill.values import added, added_mapping, check_range
+from tokenmill.config.values import added, added_mapping, check_range
 
 __all__ = ["Workload", "workload", "workload_of"]
 

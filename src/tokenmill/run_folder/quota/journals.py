@@ -15,10 +15,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.object_store import local
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.archives import TASKS, Archives, members
 from tokenmill.run_folder.files.heartbeats import POOL_ENDING
+from tokenmill.storage import local
 
 __all__: list[str] = []
 

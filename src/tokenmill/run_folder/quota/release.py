@@ -15,7 +15,6 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError, TokenmillError
-from tokenmill.object_store.names import JOB_YAML, MANIFEST_JSON
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.commits import Commits
 from tokenmill.run_folder.files.latest import show_latest
@@ -25,6 +24,7 @@ from tokenmill.run_folder.files.paths import has_manifest, locate_run_file, spli
 from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.quota.intermediates import releases
+from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
 
 __all__ = [
     "ReleasedPort",

@@ -4,12 +4,12 @@ import json
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.base.installer import upgrade_hint
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, StorageError, VersionError
-from tokenmill.installer import upgrade_hint
-from tokenmill.object_store.names import RECORD_JSON
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
-from tokenmill.values import build, plain
+from tokenmill.storage.names import RECORD_JSON
 
 __all__: list[str] = []
 

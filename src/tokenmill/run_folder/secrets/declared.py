@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.secrets import MIN_VALUE_CHARS, Redactor

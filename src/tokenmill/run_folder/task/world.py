@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
-if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays: see deferred_for_start
+if TYPE_CHECKING:  # every worker imports this module, and hardly any has arrays
     import numpy as np
     from numpy.typing import NDArray
 

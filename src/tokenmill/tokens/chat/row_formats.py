@@ -24,7 +24,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.messages import ChatError, Message
 

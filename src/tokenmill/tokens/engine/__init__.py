@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.system import read_private_bytes
 from tokenmill.native.memory import release_freed_memory
-from tokenmill.system import read_private_bytes
 
 __all__ = ["Encoded"]
 

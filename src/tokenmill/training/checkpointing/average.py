@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenmill.checkpoint_index import CONTEXT_KEY, INDEX_NAME, LAYER_CODE_KEY, MERGE_KEY, TUNING_KEY, State
-from tokenmill.differences import find_differences
+from tokenmill.checkpoint.index import CONTEXT_KEY, INDEX_NAME, LAYER_CODE_KEY, MERGE_KEY, TUNING_KEY, State
+from tokenmill.config.differences import find_differences
+from tokenmill.config.values import added, check_range, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
 from tokenmill.models.origins import KnownModel, naming_job
@@ -33,12 +34,11 @@ from tokenmill.training.checkpointing.mergeable import (
     predict_model,
 )
 from tokenmill.training.checkpointing.pretrained_config import files_of
-from tokenmill.values import added, check_range, unknown
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from tokenmill.checkpoint import Checkpoint
+    from tokenmill.checkpoint.tensor_files import Checkpoint
 
 __all__ = ["AverageConfig", "run"]
 
@@ -173,7 +173,7 @@ def run(config: AverageConfig, task: Task) -> None:
 
 def _open(task: Task, name: str, last: int) -> list["Checkpoint"]:
     """The checkpoints of an input by step, each in a folder of its own."""
-    from tokenmill.checkpoint import open_pieces
+    from tokenmill.checkpoint.tensor_files import open_pieces
 
     folders: dict[str, list[Piece]] = defaultdict(list)
     for piece in task.inputs(name):

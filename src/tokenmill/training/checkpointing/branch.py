@@ -2,12 +2,12 @@
 
 from typing import TYPE_CHECKING
 
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
 from tokenmill.training.trainer_config import TrainerConfig
 
 if TYPE_CHECKING:
-    from tokenmill.checkpoint import Checkpoint
+    from tokenmill.checkpoint.tensor_files import Checkpoint
 
 __all__: list[str] = []
 

@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
-from tokenmill import __version__, checkpoint, storage
-from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import (
+from tokenmill import __version__, storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import (
     CONTEXT_KEY,
     NUM_KEPT_CHECKPOINTS,
     TUNING_KEY,
@@ -30,7 +30,8 @@ from tokenmill.checkpoint_index import (
     record_newest,
     storage_errors,
 )
-from tokenmill.differences import find_differences
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.config.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.models.continued import without_origin
 from tokenmill.models.layers.named import layer_code
@@ -175,7 +176,7 @@ class Checkpointer:
 
     def folder(self, step: int) -> str:
         """Folder of a step's checkpoint."""
-        return checkpoint.step_folder(self._url, step)
+        return tensor_files.step_folder(self._url, step)
 
     def set_last_stable_step(self, step: int) -> None:
         """Change that value of the policy; a branch knows its schedule only once it has loaded its start."""
@@ -206,7 +207,7 @@ class Checkpointer:
         num_bytes = sum(item.values.nbytes for item in own)
         is_copied = self._policy.in_background and num_bytes <= self._policy.max_copy_bytes
         folder, rank = self.folder(step), self._everyone.rank
-        shard = functools.partial(checkpoint.write_shard, folder, rank, boxes_of(own, copy=is_copied))
+        shard = functools.partial(tensor_files.write_shard, folder, rank, boxes_of(own, copy=is_copied))
         entry = None if is_copied else shard()
         lines = list(self.metrics)  # before later steps add theirs
         work = functools.partial(self._write, state, lambda: entry or shard(), lines, token)
@@ -314,15 +315,15 @@ class Checkpointer:
             token += secrets.randbits(62)
         agreed = int(broadcast(token, self._everyone).item())
         if storage.is_local(self._url):  # else NFS could take a folder that was set aside for the new one
-            checkpoint.list_steps(self._url, complete=False)
+            tensor_files.list_steps(self._url, complete=False)
         return agreed
 
     def _make_room(self, step: int) -> None:
         if not self._has_saved:
             # Failed saves of earlier attempts would add up, each at another step, and keep a quota full.
-            for other in checkpoint.list_steps(self._url, complete=False):
+            for other in tensor_files.list_steps(self._url, complete=False):
                 if other > self._last_step and not has_index(self.folder(other)):
-                    checkpoint.remove(self.folder(other))
+                    tensor_files.remove(self.folder(other))
         self._has_saved = True
         if step in self._abandoned:
             self._drop_abandoned(step)
@@ -331,7 +332,7 @@ class Checkpointer:
             self._log.warning("step %d has a checkpoint of another attempt, which is kept in %s", step, kept)
 
     def _drop_abandoned(self, step: int) -> None:
-        checkpoint.remove(self.folder(step))
+        tensor_files.remove(self.folder(step))
         if has_index(self.folder(step)):  # it is behind a link, and no restart may continue from it
             set_aside(self._url, step)
 
@@ -351,7 +352,7 @@ class Checkpointer:
             shards = marks.collect(timeout_seconds=self._policy.timeout_seconds)
             self._write_metrics(state.step, lines)
             shards += write_tokenizer_files(folder, self._identity.tokenizer_files)
-            checkpoint.write_index(folder, state, shards)
+            tensor_files.write_index(folder, state, shards)
             record_newest(self._url, state.step)  # this also makes the name of the step's folder durable
             for step in self._abandoned:
                 if step != state.step:
@@ -378,7 +379,7 @@ class Checkpointer:
     def _hold_before_decay(self) -> None:
         last_stable_step = self._policy.last_stable_step
         if 0 < last_stable_step < self._last_step:
-            stable_steps = [step for step in checkpoint.list_steps(self._url) if step <= last_stable_step]
+            stable_steps = [step for step in tensor_files.list_steps(self._url) if step <= last_stable_step]
             if stable_steps:
                 hold_before_decay(self._url, stable_steps[-1])
             elif not self._has_searched_history:

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from tokenmill import checkpoint
-from tokenmill.checkpoint import Box, Checkpoint
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.quota.sharing import share_file
 from tokenmill.run_folder.reading import find_output_revision
@@ -39,7 +39,7 @@ def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> di
                 boxes[name] = replace(box, values=values)
                 narrowed.append(name)
                 break
-    entry = checkpoint.write_shard(folder_url, rank, boxes)
+    entry = tensor_files.write_shard(folder_url, rank, boxes)
     for name in narrowed:
         entry["tensors"][name]["dtype"] = "float32"
     return entry

@@ -11,9 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Checkpoint
-from tokenmill.checkpoint_index import CONTEXT_KEY, TUNING_KEY
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import CONTEXT_KEY, TUNING_KEY
+from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.config.values import plain
 from tokenmill.errors import IdentityError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
 from tokenmill.models.gguf.reader import GgufModel
@@ -71,7 +73,6 @@ from tokenmill.training.checkpointing.processor import (
     keeps_encoders,
     list_losses,
 )
-from tokenmill.values import plain
 
 __all__: list[str] = []
 
@@ -80,7 +81,7 @@ _UNKNOWN_SEQ_LEN = 2048
 
 def export_input(config: ModelExportConfig, task: Task) -> None:
     """Do the work of ``pretrained.run_export``."""
-    opened = checkpoint.open_pieces(task.inputs("checkpoint"))
+    opened = tensor_files.open_pieces(task.inputs("checkpoint"))
     tokenizer = load_tokenizer(task.inputs("tokenizer"), is_lazy=True) if task.inputs("tokenizer") else None
     folder = storage.join(task.progress_url, "model")  # other programs expect exact file names
     option = f"--set jobs.{task.job.name}.config."

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import InputError
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf

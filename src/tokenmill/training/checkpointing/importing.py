@@ -7,10 +7,11 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box, Checkpoint, State
-from tokenmill.checkpoint_index import ORIGIN_KEY, TUNING_KEY
-from tokenmill.checkpoint_sources import SourceFiles
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import ORIGIN_KEY, TUNING_KEY
+from tokenmill.checkpoint.sources import SourceFiles
+from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import name_in_transformers
 from tokenmill.models.gguf.reader import GgufModel
@@ -132,8 +133,8 @@ class _Importer:
             folder, weights, self._config.shard_bytes, is_compact=self._is_compact, widens=self._keeps_narrow
         )
         digests = self._sources.record() if self._sources and self._in_place else {}
-        checkpoint.write_index(folder, state, shards, in_place=self._in_place, sources=digests)
-        return checkpoint.open_folder(folder)
+        tensor_files.write_index(folder, state, shards, in_place=self._in_place, sources=digests)
+        return tensor_files.open_folder(folder)
 
     def _describe(self, tokenizer: Tokenizer | None) -> State:
         model = self._model
@@ -263,8 +264,10 @@ def write_checkpoint(
     is_compact: bool = False,
 ) -> Checkpoint:
     """Write whole tensors as a checkpoint, holding those of one file at a time."""
-    checkpoint.write_index(folder, state, _write_shards(folder, weights, shard_bytes, is_compact=is_compact))
-    return checkpoint.open_folder(folder)
+    tensor_files.write_index(
+        folder, state, _write_shards(folder, weights, shard_bytes, is_compact=is_compact)
+    )
+    return tensor_files.open_folder(folder)
 
 
 def _write_shards(
@@ -276,9 +279,9 @@ def _write_shards(
     widens: bool = False,
 ) -> list[dict[str, Any]]:
     """Write the files of weights; with ``widens``, bfloat16 tensors count and are read as float32."""
-    storage.remove(storage.join(folder, checkpoint.INDEX_NAME))
+    storage.remove(storage.join(folder, tensor_files.INDEX_NAME))
     groups = enumerate(_split_into_shards(weights, shard_bytes, widens=widens))
-    write = write_compact_shard if is_compact else checkpoint.write_shard
+    write = write_compact_shard if is_compact else tensor_files.write_shard
     shards = [write(folder, number, boxes) for number, boxes in groups]
     for entry in (entry for shard in shards for entry in shard["tensors"].values()):
         if widens and entry["dtype"] == "bfloat16":

@@ -5,14 +5,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.checkpoint_index import INDEX_NAME
-from tokenmill.differences import flatten, join_keys
+from tokenmill.checkpoint.index import INDEX_NAME
+from tokenmill.config.differences import flatten, join_keys
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import without_origin
 from tokenmill.models.origins import KnownModel, config_at, model_at
 from tokenmill.run_folder.jobs.ports import is_built_in
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.errors import TokenmillError
 from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
@@ -103,7 +103,7 @@ def _read_licence(name: str, revision: str) -> dict[str, str]:
     front: Mapping[str, Any] = {}
     # A task may lack fsspec and PyYAML. The card then says that the licence is not known.
     with contextlib.suppress(TokenmillError, ModuleNotFoundError):
-        from tokenmill.object_store import hub
+        from tokenmill.storage import hub
 
         if is_on_hub and (path := hub.cached_file(f"hf://{name}@{revision or 'main'}/README.md")):
             card = storage.read_bytes(path)

@@ -14,9 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill import checkpoint
-from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import (
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import (
     CONTEXT_KEY,
     LAYER_CODE_KEY,
     MERGE_KEY,
@@ -24,6 +23,7 @@ from tokenmill.checkpoint_index import (
     ORIGIN_KEY,
     TUNING_KEY,
 )
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -188,7 +188,7 @@ def run(config: NewTokens, task: Task) -> None:
 
     It raises what ``add_tokens`` and ``grow_model`` raise.
     """
-    source = checkpoint.open_pieces(task.inputs("checkpoint"))
+    source = tensor_files.open_pieces(task.inputs("checkpoint"))
     old = load_tokenizer(task.inputs("tokenizer"))
     grown = add_tokens(old, config)
     weights, state = grow_model(source, old, grown)

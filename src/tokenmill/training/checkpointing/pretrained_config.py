@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-from tokenmill.values import added, changed, check_range
 
 __all__: list[str] = []
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from tokenmill import moved, storage
-from tokenmill.checkpoint_index import (
+from tokenmill.checkpoint.index import (
     INDEX_NAME,
     NEWEST_NAME,
     State,
@@ -29,6 +29,7 @@ from tokenmill.checkpoint_index import (
     state_of,
     step_folder,
 )
+from tokenmill.config.values import build
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Job, Task
@@ -42,7 +43,6 @@ from tokenmill.run_folder.starts import ANCESTORS
 from tokenmill.training.samples.cuts import refuse_changed_data
 from tokenmill.training.samples.skipping import SKIP_OPTIONS, SkippedData
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import build
 
 if TYPE_CHECKING:
     from tokenmill.training.checkpointing.checkpointer import RunIdentity

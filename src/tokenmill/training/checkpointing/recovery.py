@@ -19,14 +19,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Checkpoint
-from tokenmill.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import INDEX_NAME, known_steps, record_newest, storage_errors
+from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import FormatError, GangError, NodeError, StorageError
-from tokenmill.object_store import lookup
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, remove_requests
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.storage import lookup
 
 __all__ = ["Recovery", "set_aside"]
 
@@ -93,7 +94,7 @@ class Recovery:
         faults: dict[int, _Fault] = {}
         self._passed_over = []
         for step in reversed(steps):
-            opened, fault = self._verify(checkpoint.step_folder(self._url, step), checkpoint.open_folder)
+            opened, fault = self._verify(tensor_files.step_folder(self._url, step), tensor_files.open_folder)
             if fault is None:
                 self._report(faults)
                 return opened
@@ -254,9 +255,9 @@ class Recovery:
 
 def set_aside(root_url: str, step: int) -> str:
     """Give a step's folder a name that is neither loaded nor pruned; return it, empty if there is none."""
-    source = checkpoint.step_folder(root_url, step)
+    source = tensor_files.step_folder(root_url, step)
     target = storage.join(root_url, f"skipped-{step:06d}-{secrets.token_hex(4)}")
-    if step not in checkpoint.list_steps(root_url, complete=False):
+    if step not in tensor_files.list_steps(root_url, complete=False):
         return ""
     if storage.is_local(source):
         storage.local_path(source).rename(storage.local_path(target))

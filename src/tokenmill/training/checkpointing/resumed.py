@@ -9,9 +9,9 @@ Either counts only until the job has a checkpoint of its own. Pretraining and fi
 import contextlib
 from typing import Any
 
-from tokenmill import checkpoint
-from tokenmill.checkpoint import Checkpoint, State
-from tokenmill.checkpoint_index import has_index, read_metrics
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import has_index, read_metrics
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
@@ -36,7 +36,7 @@ def open_resumed(task: Task) -> Checkpoint | None:
     if task.job.branched_from:
         opened = _open_branch_point(task)
     elif pieces := task.inputs(RESUME_INPUT):
-        opened = checkpoint.open_pieces(pieces)
+        opened = tensor_files.open_pieces(pieces)
     else:
         return None
     refuse_weights_alone(opened.state, opened.url)
@@ -54,14 +54,14 @@ def _open_branch_point(task: Task) -> Checkpoint:
             fix="put it back; or choose one that `tokenmill status RUN --checkpoints` lists: "
             "tokenmill resume RUN --from-step STEP",
         )
-    return checkpoint.open_folder(url)
+    return tensor_files.open_folder(url)
 
 
 def read_own_state(task: Task) -> State | None:
     """Return the metadata of the job's own newest checkpoint that can be read; None if it has none."""
-    for step in reversed(checkpoint.list_steps(task.progress_url, complete=False)):
+    for step in reversed(tensor_files.list_steps(task.progress_url, complete=False)):
         with contextlib.suppress(FormatError, InputError, StorageError):  # the checkpointer judges it
-            return checkpoint.open_folder(checkpoint.step_folder(task.progress_url, step)).state
+            return tensor_files.open_folder(tensor_files.step_folder(task.progress_url, step)).state
     return None
 
 

@@ -13,8 +13,9 @@ from typing import Any, Literal
 
 from torch import Tensor, nn
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import Box
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import Box
 from tokenmill.errors import StorageError
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
@@ -256,15 +257,15 @@ def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_st
     Raises:
         StorageError: a folder cannot be listed; nothing is removed then.
     """
-    complete = checkpoint.list_steps(root_url)
+    complete = tensor_files.list_steps(root_url)
     kept = set(complete[-keep:]) | set(multiples(complete, roll_back_every_steps)[-1:])
-    steps = checkpoint.list_steps(root_url, complete=False)
+    steps = tensor_files.list_steps(root_url, complete=False)
     kept |= set(multiples(steps, keep_every_steps))  # also one whose index is out of reach
     for step in steps:
         # The holds are read last, since a reader may place one at any moment.
         if step not in kept and complete and step < complete[-1] and step not in read_holds(root_url):
             with contextlib.suppress(FileNotFoundError):
-                checkpoint.remove(checkpoint.step_folder(root_url, step))
+                tensor_files.remove(tensor_files.step_folder(root_url, step))
 
 
 def multiples(steps: Iterable[int], every_steps: int) -> list[int]:
@@ -274,7 +275,7 @@ def multiples(steps: Iterable[int], every_steps: int) -> list[int]:
 
 def adopt_checkpoint(task: Task, folder: str, port: str) -> None:
     """Make a checkpoint below the job's folder an output."""
-    opened = checkpoint.open_folder(folder)
+    opened = tensor_files.open_folder(folder)
     for name, url in opened.files.items():
         task.adopt(url, f"{port}/{name}", sha256=opened.sha256_of(name))
 
@@ -290,6 +291,6 @@ def adopt_kept(task: Task, root_url: str, steps: Sequence[int]) -> None:
     folders = {
         each.step: each.url for each in earlier if each.is_periodic and each.folder.url != task.job_url
     }
-    folders |= {step: checkpoint.step_folder(root_url, step) for step in steps}
+    folders |= {step: tensor_files.step_folder(root_url, step) for step in steps}
     for step in sorted(folders):
-        adopt_checkpoint(task, folders[step], checkpoint.step_folder("checkpoints", step))
+        adopt_checkpoint(task, folders[step], tensor_files.step_folder("checkpoints", step))

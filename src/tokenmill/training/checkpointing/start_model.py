@@ -3,9 +3,10 @@
 import contextlib
 from dataclasses import dataclass
 
-from tokenmill import checkpoint
-from tokenmill.checkpoint import Checkpoint
-from tokenmill.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY
+from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.models.continued import (
     check_tensors,
@@ -18,7 +19,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.resumed import read_own_state
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
 
 __all__ = ["StartModel", "check_places", "find_start_model"]
 
@@ -56,11 +56,11 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         state = own
         model = TransformerConfig(**state.model)
         with contextlib.suppress(FormatError, InputError, StorageError):  # a resume does not need the input
-            given = checkpoint.open_pieces(pieces).state
+            given = tensor_files.open_pieces(pieces).state
             changes = describe_changes(TransformerConfig(**given.model), model)
             has_new_tokens = NEW_TOKENS_KEY in given.extra
     else:
-        opened = checkpoint.open_pieces(pieces)
+        opened = tensor_files.open_pieces(pieces)
         state = opened.state
         prefix = "jobs.JOB.config"
         if config.start == "state" and "counters" not in state.extra:

@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tokenmill import checkpoint, storage
-from tokenmill.checkpoint import State
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
+from tokenmill.checkpoint.tensor_files import State
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
@@ -50,7 +51,7 @@ def publish_ema(task: Task, learner: Learner, identity: RunIdentity, last_url: s
             held = [item for item in held if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, EMA_OUTPUT)
         everyone = learner.model.layout.everyone
-        _write(folder, _select_averaged(held), checkpoint.open_folder(last_url).state, identity, everyone)
+        _write(folder, _select_averaged(held), tensor_files.open_folder(last_url).state, identity, everyone)
         if everyone.rank == 0:
             adopt_checkpoint(task, folder, EMA_OUTPUT)
 
@@ -70,11 +71,11 @@ def _write(
     folder: str, weights: Sequence[LocalTensor], state: State, identity: RunIdentity, everyone: Group
 ) -> None:
     if everyone.rank == 0:
-        storage.remove(storage.join(folder, checkpoint.INDEX_NAME))  # that of an earlier attempt
+        storage.remove(storage.join(folder, tensor_files.INDEX_NAME))  # that of an earlier attempt
     barrier(everyone)
-    shard = checkpoint.write_shard(folder, everyone.rank, boxes_of(tensors_to_write(weights), copy=False))
+    shard = tensor_files.write_shard(folder, everyone.rank, boxes_of(tensors_to_write(weights), copy=False))
     shards = gather_objects(shard, everyone)
     if everyone.rank == 0:
         extra = {key: value for key, value in state.extra.items() if key != "counters"}
         shards += write_tokenizer_files(folder, identity.tokenizer_files)
-        checkpoint.write_index(folder, replace(state, extra=extra), shards)
+        tensor_files.write_index(folder, replace(state, extra=extra), shards)

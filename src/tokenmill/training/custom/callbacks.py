@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.custom import blaming, name_of, source_of
+from tokenmill.config.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.training.custom.interfaces import BEFORE_UPDATE, CALLBACK, Callback, metric_names

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, NamedTuple, Protocol
 
-from tokenmill.custom import Interface, import_custom
-from tokenmill.values import ByName, Place
+from tokenmill.config.custom import Interface, import_custom
+from tokenmill.config.values import ByName, Place
 
 __all__ = ["Callback", "CustomCallback", "CustomLoss", "Loss"]
 

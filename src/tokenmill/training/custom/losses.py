@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.custom import blaming, name_of, source_of
+from tokenmill.config.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.transformer import Transformer

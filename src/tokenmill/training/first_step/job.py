@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from tokenmill import system
-from tokenmill.environment import read_allocated_bytes
+from tokenmill.base import system
+from tokenmill.base.environment import read_allocated_bytes
 from tokenmill.errors import TokenmillError
 from tokenmill.kernels.checking.failed_passes import (
     find_memory_error,

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import torch
 
+from tokenmill.config.values import plain
 from tokenmill.kernels.checking.verdicts import is_check_due
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Task
@@ -19,7 +20,6 @@ from tokenmill.training.planning.job_start import gather_gpu_limits
 from tokenmill.training.planning.memory import memory_of, worst
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

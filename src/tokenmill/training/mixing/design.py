@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -23,7 +24,6 @@ from tokenmill.training.mixing.regression import Floats, sample_weights
 from tokenmill.training.mixing.sources import by_folder
 from tokenmill.training.scaling.rules import TrainingBudget, size_values, training_for, with_tokens
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import check_range
 
 __all__ = ["DEFAULT_UNIT", "SwarmDesignConfig", "min_runs", "named_weights", "run"]
 

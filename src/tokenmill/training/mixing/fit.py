@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -24,7 +25,6 @@ from tokenmill.training.mixing.regression import (
     fit_mixing_law,
     propose_weights,
 )
-from tokenmill.values import check_range
 
 __all__ = ["MixtureFitConfig", "run"]
 

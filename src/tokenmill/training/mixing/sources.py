@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 
+from tokenmill.config.values import unknown
 from tokenmill.data.source_names import name_top
 from tokenmill.errors import InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.values import unknown
 
 __all__ = ["by_folder", "folders_as_inputs", "group_by_folder"]
 

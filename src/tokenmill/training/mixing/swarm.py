@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.config.values import Place, build
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.answers import AnswerWindows, read_answers
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.training.mixing.sources import folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import Place, build
 
 __all__ = ["SwarmConfig", "run"]
 

@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
+from tokenmill.config.values import Place, build, check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.mixing.sources import by_folder, folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import Place, build, check_range
 
 __all__ = ["INPUT", "weighted"]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.hardware import Hardware

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, step_folder
+from tokenmill.checkpoint.index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.curve_files import CurveWriter, RowKind, copy_curve_files
 from tokenmill.run_folder.files.training_status import (

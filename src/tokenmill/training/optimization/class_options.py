@@ -6,9 +6,9 @@ import typing
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from tokenmill.custom import import_custom, name_of, source_of
+from tokenmill.config.custom import import_custom, name_of, source_of
+from tokenmill.config.values import Place, check_value, unknown
 from tokenmill.errors import ConfigError
-from tokenmill.values import Place, check_value, unknown
 
 __all__ = ["SCHEDULED", "Option", "checked_options", "find_optimizer", "is_optimizer", "options_of"]
 

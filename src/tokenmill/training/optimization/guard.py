@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import DivergenceError
-from tokenmill.values import added, check_range
 
 __all__ = ["INSPECT_DATA", "GuardConfig", "Verdict"]
 

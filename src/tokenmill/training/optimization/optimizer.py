@@ -10,7 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from tokenmill.internals import has_internal
+from tokenmill.base.internals import has_internal
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, Update, choose_update
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import ParameterRows

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from tokenmill.config.values import added, check_range, nearest
 from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.class_options import SCHEDULED, checked_options
 from tokenmill.training.option_effects import fixed
 from tokenmill.training.schedules.lr import interpolate
-from tokenmill.values import added, check_range, nearest
 
 __all__ = ["OptimizerConfig", "ParameterRule"]
 

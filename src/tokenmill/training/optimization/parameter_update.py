@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.custom import source_of
+from tokenmill.base.internals import require_internal
+from tokenmill.config.custom import source_of
 from tokenmill.errors import ConfigError
-from tokenmill.internals import require_internal
 from tokenmill.training.optimization.class_options import (
     checked_options,
     find_optimizer,

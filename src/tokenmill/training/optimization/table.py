@@ -6,8 +6,8 @@ The built-in ones are listed here. The entry of a class that a recipe names is m
 import importlib.util
 from collections.abc import Mapping
 
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError
-from tokenmill.installer import install_hint
 from tokenmill.training.optimization.entry import ADAMW_MOMENTS, PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from tokenmill.custom import blaming
+from tokenmill.config.custom import blaming
 from tokenmill.parallel.collectives import Group, alone, gather_objects
 from tokenmill.parallel.data_parallel import ParameterRows
 from tokenmill.parallel.layout import Placement

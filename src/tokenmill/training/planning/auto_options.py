@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from tokenmill import checkpoint
+from tokenmill.checkpoint import tensor_files
+from tokenmill.config.values import build
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, dtype_name, log_device
@@ -18,7 +19,6 @@ from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
 from tokenmill.training.planning.out_of_memory import MemoryChoice
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import build
 
 __all__ = ["resolve_auto"]
 
@@ -118,5 +118,5 @@ def _continued_dtype(config: TrainerConfig, task: Task, identity: RunIdentity) -
     if (previous := find_previous_run(task, identity)) is not None and not previous.obstacle:
         return previous.dtype
     if config.start == "state" and (pieces := task.inputs("checkpoint")):
-        return dtype_of(checkpoint.open_pieces(pieces).state)
+        return dtype_of(tensor_files.open_pieces(pieces).state)
     return ""

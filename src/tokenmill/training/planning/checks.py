@@ -6,7 +6,8 @@ The checks refuse what the job would refuse, and warn of what it would accept bu
 import dataclasses
 from collections.abc import Sequence
 
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
 from tokenmill.models.continued import changed_model, check_tensors, describe_changes, refuse_state_of_weights
@@ -32,7 +33,6 @@ from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.samples.positions import describe_new_order, describe_unused_blocks
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
-from tokenmill.values import unknown
 
 __all__ = ["as_trainer_config", "check_pretraining", "check_training"]
 

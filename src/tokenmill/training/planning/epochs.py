@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate
 from tokenmill.tokens.origins import shards_at

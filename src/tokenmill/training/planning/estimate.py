@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.base.installer import extra_hint
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -15,7 +16,6 @@ from tokenmill.executors.planning.estimate import (
     problem_text,
 )
 from tokenmill.html.units import counted
-from tokenmill.installer import extra_hint
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig

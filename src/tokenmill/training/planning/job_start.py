@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import checkpoint, storage
+from tokenmill import storage
+from tokenmill.checkpoint import tensor_files
 from tokenmill.kernels.jit import triton_obstacle
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Task
@@ -123,7 +124,7 @@ def record_options(task: Task, options: Options, unrecorded: Callable[[], Option
     recorded = storage.read_json(url) if storage.exists(url) else None
     if recorded == options:
         return
-    if checkpoint.list_steps(task.progress_url):
+    if tensor_files.list_steps(task.progress_url):
         before = unrecorded() if recorded is None else recorded
         changes = [
             f"{key} was {before[key]} and is {value}"

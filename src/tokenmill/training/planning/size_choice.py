@@ -4,7 +4,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill import storage, system
+from tokenmill import storage
+from tokenmill.base import system
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.models.presets import preset

@@ -14,7 +14,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint.index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.config.values import Place, build, plain
 from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import is_model_pin
@@ -32,7 +33,6 @@ from tokenmill.training.planning.size_choice import (
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_FIELDS, SIZED_SECTIONS, TrainerConfig
-from tokenmill.values import Place, build, plain
 
 __all__ = [
     "INPUT",

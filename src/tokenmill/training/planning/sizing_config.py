@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
-from tokenmill.values import added, changed, check_range
 
 __all__ = ["SizingConfig"]
 

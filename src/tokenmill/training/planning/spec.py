@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from tokenmill.config.values import plain
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.continued import changed_model, continued_model
 from tokenmill.models.origins import model_at
@@ -20,7 +21,6 @@ from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.mixture import Share
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.values import plain
 
 __all__ = ["MEASURED", "TrainingConfig", "TrainingSpec"]
 

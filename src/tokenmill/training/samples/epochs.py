@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import INDEX_NAME, read_index, state_of
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Task

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
+from tokenmill.config.values import missing_package
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -16,7 +17,6 @@ from tokenmill.training.samples.decoding import find_tokenizer
 from tokenmill.training.samples.history import Stretch, choose_checkpoint, read_stretches
 from tokenmill.training.samples.job_files import KeptCheckpoint
 from tokenmill.training.samples.skipping import SkippedData, format_ranges
-from tokenmill.values import missing_package
 
 if TYPE_CHECKING:
     from tokenmill.training.samples.losses import SampleScorer

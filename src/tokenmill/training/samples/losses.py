@@ -5,7 +5,8 @@ import itertools
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint import Checkpoint
+from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.config.values import build
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layers.named import changed_code_warning
 from tokenmill.models.rope import all_tables
@@ -14,7 +15,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.devices import choose_device
 from tokenmill.training.samples.corpus import TrainedSample
 from tokenmill.training.samples.job_files import KeptCheckpoint
-from tokenmill.values import build
 
 __all__: list[str] = []
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.tokens.mixture import OrderOptions, StagedMixture
 from tokenmill.tokens.shuffling import SourceOrder
 from tokenmill.training.schedules.mixture import mixture_stages

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.checkpoint_index import State
+from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
 
 __all__ = ["SKIP_OPTIONS", "SkippedData", "format_ranges", "parse_ranges"]

@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.config.values import plain
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import BIGRAM_ROWS, TrainerConfig
-from tokenmill.values import plain
 
 __all__ = [
     "MIN_STEPS",

@@ -10,10 +10,10 @@ import math
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal, Protocol
 
-from tokenmill.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.custom import Interface, blaming, name_of, source_of
+from tokenmill.config.values import ByName, added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.batch import BatchSchedule
-from tokenmill.values import ByName, added, check_range
 
 __all__ = [
     "CustomShape",

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from tokenmill import storage
-from tokenmill.differences import flatten, join_keys
-from tokenmill.internals import missing_internal
+from tokenmill.base.internals import missing_internal
+from tokenmill.config.differences import flatten, join_keys
 from tokenmill.operations.curves.logged_steps import on_usual_sample
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.telemetry import Number

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.base.installer import install_hint
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.installer import install_hint
 from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
-from tokenmill.values import build
 
 __all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]
 

@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill import config
 from tokenmill.api.saved_command import read_command
+from tokenmill.config import yaml_values
 from tokenmill.editing.keys import list_keys
 from tokenmill.editing.schemas import load_schema
 from tokenmill.errors import ConfigError
@@ -84,10 +84,10 @@ def _read_user_options(run: OpenRun) -> tuple[dict[str, str], dict[str, str]]:
         ConfigError: the run has not saved its command.
     """
     command = read_command(run.url)
-    written = config.parse_yaml(command.text, command.recipe).mapping if command.text else {}
+    written = yaml_values.parse_yaml(command.text, command.recipe).mapping if command.text else {}
     marks = dict.fromkeys(format_options(written), _BY_FILE)
     values: dict[str, str] = {}
-    for override in config.parse_overrides(command.overrides):
+    for override in yaml_values.parse_overrides(command.overrides):
         if override.is_merge:
             values |= format_options({override.key: override.value})
         else:

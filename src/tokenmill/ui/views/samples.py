@@ -10,7 +10,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import InputError
 from tokenmill.html.markup import Html, join, link, note, section, tag
 from tokenmill.ui.catalog import RunCatalog

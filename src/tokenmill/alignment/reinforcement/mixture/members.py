@@ -11,8 +11,8 @@ from typing import Any, Literal
 import orjson
 
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentFunction, load_agent
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, TrainingError
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

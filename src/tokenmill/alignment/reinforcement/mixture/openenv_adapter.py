@@ -24,9 +24,9 @@ from tokenmill.alignment.reinforcement.mixture.members import (
 from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
+from tokenmill.config.values import check_range, unknown
 from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
 from tokenmill.native import optional
-from tokenmill.values import check_range, unknown
 
 __all__: list[str] = []
 

@@ -27,8 +27,8 @@ from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import (
     import_library,
 )
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
+from tokenmill.config.values import check_range, plain, unknown
 from tokenmill.errors import ConfigError
-from tokenmill.values import check_range, plain, unknown
 
 __all__: list[str] = []
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.child_python import same_path_command
+from tokenmill.base.child_python import same_path_command
 from tokenmill.errors import TrainingError
 from tokenmill.native import optional
 

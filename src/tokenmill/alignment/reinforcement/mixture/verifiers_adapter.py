@@ -23,10 +23,10 @@ from tokenmill.alignment.reinforcement.mixture.members import (
     hash_task,
 )
 from tokenmill.alignment.reinforcement.multi_turn.agents import KEY_HEADER, AgentEndpoint, AgentFunction
+from tokenmill.base.installer import install_hint
+from tokenmill.config.values import check_range, plain
 from tokenmill.errors import ConfigError, TokenmillError, TrainingError
-from tokenmill.installer import install_hint
 from tokenmill.native import optional
-from tokenmill.values import check_range, plain
 
 __all__: list[str] = []
 

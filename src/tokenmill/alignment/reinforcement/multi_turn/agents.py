@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.custom import import_custom
+from tokenmill.config.custom import import_custom
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 

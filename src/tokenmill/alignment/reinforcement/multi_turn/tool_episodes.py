@@ -26,7 +26,7 @@ from tokenmill.alignment.reinforcement.multi_turn.trajectories import (
     printable,
     read_prompt,
 )
-from tokenmill.custom import find_user_line
+from tokenmill.config.custom import find_user_line
 from tokenmill.errors import FormatError, InputError, TrainingError
 from tokenmill.tokens.chat.messages import Chat, Message, ToolCall
 from tokenmill.tokens.chat.parsing import parse_reply, reads_calls

@@ -19,7 +19,7 @@ import numpy as np
 
 from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
 from tokenmill.alignment.reinforcement.multi_turn.calls import CallTimeoutError
-from tokenmill.custom import find_user_line
+from tokenmill.config.custom import find_user_line
 from tokenmill.errors import TrainingError
 
 __all__: list[str] = []

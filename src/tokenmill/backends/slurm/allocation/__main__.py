@@ -12,6 +12,7 @@ from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
 from tokenmill.backends.slurm.allocation.held import HeldAllocation
 from tokenmill.backends.slurm.cluster.dependents import withdraw_dependents
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
+from tokenmill.config.values import build
 from tokenmill.errors import JobError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.control.driver import Driver
@@ -22,7 +23,6 @@ from tokenmill.html.units import counted
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.values import build
 
 __all__: list[str] = []
 

@@ -12,7 +12,7 @@ from tokenmill.backends.slurm.cluster.user_limits import seconds_of
 from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.supervisor.allocation import find_node_faults
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site

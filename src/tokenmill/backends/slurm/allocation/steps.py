@@ -22,8 +22,8 @@ from tokenmill.backends.slurm.scripts.mounts import host_view
 from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, passed_variables, setup_lines
 from tokenmill.backends.slurm.sharing.room import NodeShare
 from tokenmill.backends.slurm.supervisor.allocation import OVERLAP, no_fabric_flags
-from tokenmill.child_python import python_command
-from tokenmill.environment import variables
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variables
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.frozen.loader import active_snapshot
 from tokenmill.executors.frozen.snapshot import code_lines

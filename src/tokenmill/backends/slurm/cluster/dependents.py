@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.shape import find_partitions
 from tokenmill.backends.slurm.commands.client import OWN_JOBS, run_client
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, Launch
 from tokenmill.executors.sites.site import Site

@@ -18,7 +18,7 @@ from tokenmill.backends.slurm.commands.accounting import SlurmAccounting
 from tokenmill.backends.slurm.commands.headers import read_headers, read_token
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.scripts.script import parts_of
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors.sites.billing import (
     GPU,

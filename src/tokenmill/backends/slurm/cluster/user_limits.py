@@ -13,9 +13,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
-from tokenmill.quantities import parse_duration
 
 __all__: list[str] = []
 

@@ -22,8 +22,8 @@ from tokenmill.backends.slurm.commands.clusters import (
     without_heading,
 )
 from tokenmill.backends.slurm.commands.history import was_taken
-from tokenmill.deferred import lazy_pattern
-from tokenmill.environment import variable
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.sites.expansion import read_originals
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause

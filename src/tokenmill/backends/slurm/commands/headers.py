@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 
 __all__: list[str] = []
 

@@ -18,7 +18,7 @@ from tokenmill.backends.slurm.commands.clusters import (
 from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueuedJob, Submission
-from tokenmill.object_store.sharing import user_name
+from tokenmill.storage.sharing import user_name
 
 __all__ = ["QueueView", "jobs_command", "share_query"]
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from tokenmill.backends.slurm.commands.client import run_client
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.nodes.exclusions import affordable
 from tokenmill.executors.sites.hostlist import expand_hostlist

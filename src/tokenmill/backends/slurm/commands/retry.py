@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.unattended import send_alerts
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seconds
 from tokenmill.executors.waiting.submissions import controllers_of

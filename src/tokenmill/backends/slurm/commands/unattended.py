@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Collection
 
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.reasons import find_wait_reason
 from tokenmill.executors.waiting.submissions import list_open_submissions

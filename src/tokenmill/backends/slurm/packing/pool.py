@@ -12,8 +12,8 @@ from tokenmill.backends.pool.memory import MemoryWatch
 from tokenmill.backends.pool.preload import find_fork_hazard, preload, preload_inputs, preload_libraries
 from tokenmill.backends.pool.workers import WorkerPool
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
-from tokenmill.child_python import python_command
-from tokenmill.environment import read_allocated_bytes, set_defaults, variable
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import read_allocated_bytes, set_defaults, variable
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition

@@ -19,11 +19,11 @@ from tokenmill.backends.slurm.policy.checks import LimitProblem
 from tokenmill.backends.slurm.policy.stated import SiteOrigin, find_overstated_sizes
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
 from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
+from tokenmill.config.values import Place
 from tokenmill.executors.sites.command_line import read_options
 from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job
-from tokenmill.values import Place
 
 __all__: list[str] = []
 

@@ -15,7 +15,7 @@ from tokenmill.backends.slurm.policy.requests import (
     total_amount,
 )
 from tokenmill.backends.slurm.scripts.script import NAME_PREFIX
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.run_folder.jobs.job import Job

@@ -16,7 +16,7 @@ from tokenmill import storage
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.user_limits import seconds_of
 from tokenmill.backends.slurm.commands.client import OWN_JOBS, run_client
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.hostlist import expand_hostlist

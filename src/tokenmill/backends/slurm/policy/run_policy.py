@@ -37,6 +37,7 @@ from tokenmill.backends.slurm.policy.stated import find_unknown_clusters
 from tokenmill.backends.slurm.policy.time_limits import find_time_limit, fit_default_time, has_reservation
 from tokenmill.backends.slurm.scripts.request import fixes_memory
 from tokenmill.backends.slurm.scripts.script import LaunchChunk, parts_of
+from tokenmill.config.values import Place
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.capabilities import TaskCeiling
 from tokenmill.executors.launch import Launch
@@ -45,7 +46,6 @@ from tokenmill.executors.waiting.reasons import find_wait_reason
 from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
 from tokenmill.run_folder.jobs.job import Job, Resources
-from tokenmill.values import Place
 
 __all__: list[str] = []
 

@@ -7,9 +7,9 @@ from tokenmill.backends.slurm.cluster.limits import MEGABYTE, ClusterFacts, coun
 from tokenmill.backends.slurm.commands.client import read_config, run_client
 from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.policy.checks import LimitProblem
+from tokenmill.config.values import Place
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.sites.site import Site
-from tokenmill.values import Place
 
 __all__: list[str] = []
 

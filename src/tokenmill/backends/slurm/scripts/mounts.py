@@ -15,8 +15,8 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.deferred import lazy_pattern
-from tokenmill.environment import variable
+from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.loader import IMAGE_OPTION
 from tokenmill.executors.frozen.snapshot import site_folders

@@ -37,8 +37,8 @@ from tokenmill.backends.slurm.scripts.request import (
     request_flags,
     with_site,
 )
-from tokenmill.child_python import python_command
-from tokenmill.environment import NETWORK_INTERFACE
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import NETWORK_INTERFACE
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.container import (

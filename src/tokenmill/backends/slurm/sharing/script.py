@@ -17,14 +17,14 @@ from tokenmill.backends.slurm.scripts.script import (
     job_name,
     setup_lines,
 )
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
+from tokenmill.config.values import plain
 from tokenmill.executors.demands import OpenJob
 from tokenmill.executors.frozen.snapshot import code_lines
 from tokenmill.executors.launch import START_NOTE, Launch
 from tokenmill.executors.sites.expansion import with_reset
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart
-from tokenmill.values import plain
 
 __all__: list[str] = []
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill.backends.slurm.commands.client import read_config, run_client
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.gangs.fabric import find_fabric
 from tokenmill.executors.sites.hostlist import expand_hostlist

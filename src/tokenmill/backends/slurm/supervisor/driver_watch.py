@@ -18,8 +18,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
-from tokenmill.child_python import python_command
-from tokenmill.environment import variable
+from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variable
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
 from tokenmill.executors.waiting.submissions import QueuedJob, controllers_of, list_open_submissions
 from tokenmill.run_folder.files.events import Event, record_event

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from tokenmill import storage
 from tokenmill.backends.slurm.commands.queued import nodes_of_partitions
 from tokenmill.backends.slurm.supervisor.allocation import check_nodes, find_node_faults
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import NodeError
 from tokenmill.executors.nodes.blame import exclude_faulty
 from tokenmill.executors.nodes.exclusions import Exclusion, read_exclusions

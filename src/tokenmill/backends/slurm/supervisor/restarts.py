@@ -33,7 +33,7 @@ from tokenmill.backends.slurm.supervisor.allocation import (
 from tokenmill.backends.slurm.supervisor.host_watch import HostWatch
 from tokenmill.backends.slurm.supervisor.node_choice import NodeChooser
 from tokenmill.backends.slurm.supervisor.step_watch import StepWatch
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
@@ -47,13 +47,13 @@ from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.nodes.judge import Verdict
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.stop import find_seconds_left
-from tokenmill.object_store.retries import Backoff
 from tokenmill.run_folder.evidence.failures import is_outage
 from tokenmill.run_folder.evidence.records import (
     AttemptRecord,
     since_progress,
 )
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.retries import Backoff
 
 __all__ = ["main"]
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.backends.slurm.supervisor.driver_watch import DriverWatch
-from tokenmill.child_python import python_command
+from tokenmill.base.child_python import python_command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.control.outage import outage_event
 from tokenmill.executors.nodes.blame import exclude_faulty

@@ -38,7 +38,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill import values
+from tokenmill.config import values
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import workloads

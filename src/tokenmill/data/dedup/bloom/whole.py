@@ -14,7 +14,9 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill import storage, values
+from tokenmill import storage
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.data.dedup.bloom import kernels, sparse
 from tokenmill.data.dedup.bloom.kernels import (
     Bits,
@@ -27,7 +29,6 @@ from tokenmill.data.text.mapped import BinaryFormat, unpack_header
 from tokenmill.data.words.chunks import Offsets
 from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import FormatError
-from tokenmill.values import check_range
 
 __all__: list[str] = []
 

@@ -14,7 +14,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from tokenmill import storage, values
+from tokenmill import storage
+from tokenmill.config import values
+from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.clusters.divided import DividedClusters
@@ -28,7 +30,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import divisible, workload
 from tokenmill.telemetry import Report
-from tokenmill.values import check_range
 
 __all__ = ["ClustersConfig", "run_clusters"]
 

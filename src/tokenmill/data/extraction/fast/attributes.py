@@ -3,7 +3,7 @@
 import html
 from functools import lru_cache
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__ = ["parse_attributes", "parse_integer", "unescape"]
 

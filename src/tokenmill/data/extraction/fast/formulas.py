@@ -4,9 +4,9 @@ import html
 import re
 from collections.abc import Sequence
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.fast.attributes import parse_attributes, unescape
 from tokenmill.data.extraction.fast.mathml import mathml_to_tex
-from tokenmill.deferred import lazy_pattern
 
 __all__ = ["write_formulas"]
 

@@ -9,7 +9,7 @@ control characters have become spaces by then.
 
 import re
 
-from tokenmill.deferred import lazy_pattern
+from tokenmill.base.deferred import lazy_pattern
 
 __all__ = ["CODE_MARK", "FOOTNOTE_MARK", "SUBSCRIPT_MARK", "SUPERSCRIPT_MARK", "fence_for", "resolve_marks"]
 

@@ -9,8 +9,8 @@ import re
 import zipfile
 from xml.parsers import expat
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
-from tokenmill.deferred import lazy_pattern
 
 __all__: list[str] = []
 

@@ -21,10 +21,10 @@ from urllib.parse import quote, unquote
 from fsspec.utils import glob_translate
 
 from tokenmill.errors import ErrorTag, InputError, MissingExtraError, NetworkError
-from tokenmill.object_store import hub_cache
-from tokenmill.object_store.names import FileInfo
-from tokenmill.object_store.web import WebFile
-from tokenmill.object_store.web_client import Access, Refusal, WebClient
+from tokenmill.storage import hub_cache
+from tokenmill.storage.names import FileInfo
+from tokenmill.storage.web import WebFile
+from tokenmill.storage.web_client import Access, Refusal, WebClient
 
 __all__ = [
     "HubPath",

@@ -11,8 +11,8 @@ import importlib
 import logging
 from typing import Any
 
+from tokenmill.base.installer import install_hint
 from tokenmill.errors import VersionError
-from tokenmill.installer import install_hint
 
 __all__: list[str] = []
 

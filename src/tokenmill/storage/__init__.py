@@ -7,8 +7,23 @@ Three ways to write, and no other:
     create         data under a private name: not read until a commit record refers to it
 
 Each keeps the old state if the writer dies at any line. For the guarantees on object stores see
-``object_store/s3.py``. A file that another host has made is visible at once, also on NFS, and a
+``s3``. A file that another host has made is visible at once, also on NFS, and a
 file system that fails is never taken for one without the file.
+
+The functions here choose a store by the URL. Requests are counted, and retried until a deadline:
+
+    a path            local, lookup; ``paths`` expands folders and globs
+    s3://             s3, files ──> client ──> s3fs's client
+    https://, hf://   web, hub ──> web_client ──> network/
+
+``ranges`` makes a seekable file of any of them, and ``versions`` notices one that has changed. ``repeats``
+makes many small ranged GETs on S3 cheap. ``retries`` has the pauses between tries, for all of tokenmill.
+``hub_download`` fetches the ``model_files`` of a model into ``hub_cache``, and ``git_lfs`` recognizes the
+pointers of Git LFS. ``temporary`` has local folders whose removal is retried.
+
+A response can be lost after the server has executed the request, so a retry may be refused because of its
+own first try. Every writer therefore stores a nonce in the object's metadata, and reads it back after a lost
+response.
 """
 
 import codecs
@@ -25,18 +40,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
-from tokenmill import paths
 from tokenmill.errors import FormatError, MissingExtraError, StorageError
-from tokenmill.object_store import FileInfo, Upload, confinement, local, lookup, sharing
-from tokenmill.object_store.names import FileRange
-from tokenmill.object_store.ranges import OpenedFile, RangeReader, input_errors
-from tokenmill.object_store.versions import FileState
+from tokenmill.storage import confinement, local, lookup, paths, sharing
+from tokenmill.storage.names import FileInfo, FileRange, Upload
+from tokenmill.storage.ranges import OpenedFile, RangeReader, input_errors
+from tokenmill.storage.versions import FileState
 
 if TYPE_CHECKING:
-    from tokenmill.object_store.hub import HubStore
-    from tokenmill.object_store.s3 import S3Store
-    from tokenmill.object_store.web import WebStore
-    from tokenmill.object_store.web_client import WebClient
+    from tokenmill.storage.hub import HubStore
+    from tokenmill.storage.s3 import S3Store
+    from tokenmill.storage.web import WebStore
+    from tokenmill.storage.web_client import WebClient
 
 __all__ = [
     "FileInfo",
@@ -141,7 +155,7 @@ def _s3(url: str) -> "S3Store | None":
 @functools.cache
 def s3_of(pid: int) -> "S3Store":
     """S3 connections and request counts of a process; a forked process gets its own."""
-    from tokenmill.object_store.s3 import connect  # deferred, like fsspec
+    from tokenmill.storage.s3 import connect  # deferred, like fsspec
 
     return connect()
 
@@ -149,7 +163,7 @@ def s3_of(pid: int) -> "S3Store":
 @functools.cache
 def web_client_of(pid: int) -> "WebClient":
     """Requests of a process to web servers and to the Hub."""
-    from tokenmill.object_store.web_client import WebClient  # deferred, like fsspec
+    from tokenmill.storage.web_client import WebClient  # deferred, like fsspec
 
     return WebClient()
 
@@ -158,7 +172,7 @@ def _served(url: str) -> "WebStore | HubStore | None":
     """The store that reads and lists the URL of a web server, or of the Hub."""
     if not (is_web(url) or is_hub(url)):
         return None
-    from tokenmill.object_store import hub, web  # deferred, like fsspec
+    from tokenmill.storage import hub, web  # deferred, like fsspec
 
     return (web.WebStore if is_web(url) else hub.HubStore)(web_client_of(os.getpid()))
 
@@ -167,7 +181,7 @@ def cached_copy(url: str) -> str:
     """Local path of a file of a model that was downloaded from the Hub; empty for any other URL."""
     if not is_hub(url):
         return ""
-    from tokenmill.object_store import hub  # deferred, like fsspec
+    from tokenmill.storage import hub  # deferred, like fsspec
 
     return hub.cached_file(url)
 
@@ -198,7 +212,7 @@ def _filesystem(url: str) -> tuple[Any, str]:
 
 def _writable_filesystem(url: str) -> tuple[Any, str]:
     if url.startswith("hf://"):
-        from tokenmill.object_store.hub_upload import prepare_single_write  # deferred, like fsspec
+        from tokenmill.storage.hub_upload import prepare_single_write  # deferred, like fsspec
 
         prepare_single_write(url)
     return _filesystem(url)

@@ -15,10 +15,10 @@ from typing import Any, Protocol
 import fsspec
 
 from tokenmill.errors import StorageError
-from tokenmill.object_store.client import Client, RefusedError
-from tokenmill.object_store.names import bucket_and_key
-from tokenmill.object_store.ranges import BLOCK_BYTES, Blocks, Check, RangeReader
-from tokenmill.object_store.versions import FileState, tag_of
+from tokenmill.storage.client import Client, RefusedError
+from tokenmill.storage.names import bucket_and_key
+from tokenmill.storage.ranges import BLOCK_BYTES, Blocks, Check, RangeReader
+from tokenmill.storage.versions import FileState, tag_of
 
 __all__ = ["Completion", "S3Reader", "S3Writer"]
 

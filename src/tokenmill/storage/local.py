@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tokenmill.errors import StorageError
-from tokenmill.object_store import lookup, sharing
-from tokenmill.object_store.names import FileInfo
+from tokenmill.storage import lookup, sharing
+from tokenmill.storage.names import FileInfo
 
 __all__ = ["create", "fix_of", "publish", "sync_folder", "unlink", "write_partial"]
 

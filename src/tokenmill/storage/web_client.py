@@ -18,9 +18,9 @@ from urllib.parse import quote, urldefrag, urljoin, urlsplit
 import fsspec
 
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.object_store.network.transport import HttpRoute
-from tokenmill.object_store.pause import ACTIVE_PAUSES
-from tokenmill.object_store.retries import Backoff, parse_http_date, read_retry_after
+from tokenmill.storage.network.transport import HttpRoute
+from tokenmill.storage.pause import ACTIVE_PAUSES
+from tokenmill.storage.retries import Backoff, parse_http_date, read_retry_after
 
 __all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
 

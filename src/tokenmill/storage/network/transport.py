@@ -11,7 +11,7 @@ from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnec
 from urllib.parse import unquote, urljoin, urlsplit
 
 import tokenmill
-from tokenmill.object_store.network.proxies import find_proxy
+from tokenmill.storage.network.proxies import find_proxy
 
 __all__: list[str] = []
 

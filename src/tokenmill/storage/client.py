@@ -21,8 +21,8 @@ from typing import Any
 import fsspec
 
 from tokenmill.errors import MissingExtraError, NetworkError, StorageError
-from tokenmill.object_store.repeats import RepeatedGets
-from tokenmill.object_store.retries import Backoff, read_retry_after
+from tokenmill.storage.repeats import RepeatedGets
+from tokenmill.storage.retries import Backoff, read_retry_after
 
 __all__ = ["Client", "Policy"]
 

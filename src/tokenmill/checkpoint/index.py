@@ -1,4 +1,4 @@
-"""The index of a checkpoint, read without torch, as plans do; ``checkpoint`` describes the format."""
+"""The index of a checkpoint, read without torch, as plans do; ``tensor_files`` describes the format."""
 
 import contextlib
 import functools

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 from typing import BinaryIO, TypeVar
 
-from tokenmill import system
-from tokenmill.object_store import confinement
+from tokenmill.base import system
+from tokenmill.storage import confinement
 
 __all__ = ["exists", "list_folder", "modified_at", "read_file", "refresh", "retried", "server_time"]
 

@@ -37,9 +37,9 @@ from typing import Any, Self
 import yaml
 
 from tokenmill import storage
+from tokenmill.config.values import Path, Place, build, load_entry, nearest, plain, unknown
+from tokenmill.config.yaml_limits import MAX_DEPTH, check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.values import Path, Place, build, load_entry, nearest, plain, unknown
-from tokenmill.yaml_limits import MAX_DEPTH, check_yaml_limits
 
 __all__ = [
     "Path",

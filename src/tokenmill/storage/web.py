@@ -6,11 +6,11 @@ from dataclasses import replace
 from http.client import HTTPResponse
 
 from tokenmill.errors import InputError
-from tokenmill.object_store.names import FileInfo
-from tokenmill.object_store.ranges import BLOCK_BYTES, Blocks, Check
-from tokenmill.object_store.retries import parse_http_date
-from tokenmill.object_store.versions import FileState, tag_of
-from tokenmill.object_store.web_client import BROKEN, Access, Retries, WebClient
+from tokenmill.storage.names import FileInfo
+from tokenmill.storage.ranges import BLOCK_BYTES, Blocks, Check
+from tokenmill.storage.retries import parse_http_date
+from tokenmill.storage.versions import FileState, tag_of
+from tokenmill.storage.web_client import BROKEN, Access, Retries, WebClient
 
 __all__ = ["WebFile", "WebStore"]
 

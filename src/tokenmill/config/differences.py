@@ -5,7 +5,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.values import plain
+from tokenmill.config.values import plain
 
 __all__: list[str] = []
 

@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 
-from tokenmill.system import LOOPBACK_INTERFACE
+from tokenmill.base.system import LOOPBACK_INTERFACE
 
 __all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
 

@@ -11,7 +11,7 @@ import shlex
 import stat
 from collections.abc import Iterator, Sequence
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.errors import StorageError
 
 __all__: list[str] = []

@@ -22,10 +22,10 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from tokenmill.environment import variable
+from tokenmill.base.environment import variable
+from tokenmill.base.installer import install_hint
+from tokenmill.config.values import Place, import_site, line_of, near_module, nearest
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.installer import install_hint
-from tokenmill.values import Place, import_site, line_of, near_module, nearest
 
 __all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
 

@@ -27,9 +27,9 @@ from typing import Any
 from fsspec.utils import glob_translate
 
 from tokenmill.errors import StorageError
-from tokenmill.object_store.client import Client, RefusedError
-from tokenmill.object_store.files import NONCE, SHA256, S3Reader, S3Writer, md5_of, state_of
-from tokenmill.object_store.names import FileInfo, FileRange, Upload, bucket_and_key
+from tokenmill.storage.client import Client, RefusedError
+from tokenmill.storage.files import NONCE, SHA256, S3Reader, S3Writer, md5_of, state_of
+from tokenmill.storage.names import FileInfo, FileRange, Upload, bucket_and_key
 
 __all__ = ["S3Store", "connect"]
 

@@ -31,10 +31,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
-from tokenmill.environment import use_variable, variable
+from tokenmill.base.environment import use_variable, variable
+from tokenmill.base.installer import install_hint
+from tokenmill.base.quantities import Quantity, classify_field, parse_duration, parse_size
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
-from tokenmill.installer import install_hint
-from tokenmill.quantities import Quantity, classify_field, parse_duration, parse_size
 
 __all__ = [
     "ByName",

@@ -12,8 +12,8 @@ import re
 import shlex
 import stat
 
-from tokenmill.object_store import lookup
-from tokenmill.object_store.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
+from tokenmill.storage import lookup
+from tokenmill.storage.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
 
 __all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
 

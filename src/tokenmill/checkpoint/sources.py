@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.inputs.model_names import download_hub_file
-from tokenmill.object_store.confinement import check_url
+from tokenmill.storage.confinement import check_url
 
 __all__: list[str] = []
 

@@ -17,10 +17,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
+from tokenmill.base.internals import has_internal
 from tokenmill.errors import ConfigError, InputError, NetworkError, TokenmillError
-from tokenmill.internals import has_internal
-from tokenmill.object_store.hub import HubPath, import_library
-from tokenmill.object_store.retries import Backoff, read_retry_after
+from tokenmill.storage.hub import HubPath, import_library
+from tokenmill.storage.retries import Backoff, read_retry_after
 
 __all__ = ["FILES_PER_COMMIT", "HubUpload"]
 

@@ -9,8 +9,8 @@
 A box is a rectangular part of a tensor: an offset and a shape. Any layout of ranks writes boxes and any
 other reads them back. The index is published last, so a folder without one is not a checkpoint.
 
-An import in place also has ``sources``, see ``checkpoint_sources``. A box in one of these safetensors files
-names its ``tensor`` there, and the ``start`` and ``strides`` of its values within that.
+An import in place also has ``sources``, see the module of that name. A box in one of these safetensors
+files names its ``tensor`` there, and the ``start`` and ``strides`` of its values within that.
 
 Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``; this module knows no model.
 """
@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint_index import (
+from tokenmill.checkpoint.index import (
     FORMAT_VERSION,
     IN_PLACE_VERSION,
     INDEX_NAME,
@@ -40,11 +40,11 @@ from tokenmill.checkpoint_index import (
     step_folder,
     storage_errors,
 )
-from tokenmill.checkpoint_sources import SourceReader
+from tokenmill.checkpoint.sources import SourceReader
 from tokenmill.errors import FormatError, InputError, StorageError
-from tokenmill.object_store.confinement import check_url
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.storage.confinement import check_url
 
 __all__ = [
     "FORMAT_VERSION",

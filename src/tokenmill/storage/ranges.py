@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO, Protocol
 
 from tokenmill.errors import InputError, NetworkError, StorageError
-from tokenmill.object_store.versions import FileState, size_of
+from tokenmill.storage.versions import FileState, size_of
 
 __all__ = ["BLOCK_BYTES", "Blocks", "Check", "OpenedFile", "RangeReader", "RangeSource", "input_errors"]
 

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import IO, Any
 
-from tokenmill import system
+from tokenmill.base import system
 from tokenmill.errors import InputError
 
 __all__ = ["OutsideError", "check_opened", "check_url", "confined_to", "is_confined", "is_inside"]

@@ -18,10 +18,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from tokenmill.errors import InputError, NetworkError, StorageError, TokenmillError
-from tokenmill.object_store import hub_cache
-from tokenmill.object_store.hub import HubPath, HubStore, cached_file, import_library, is_offline, probe_file
-from tokenmill.object_store.model_files import choose_weights, is_description, read_weight_map, whole_name
-from tokenmill.object_store.web_client import WebClient
+from tokenmill.storage import hub_cache
+from tokenmill.storage.hub import HubPath, HubStore, cached_file, import_library, is_offline, probe_file
+from tokenmill.storage.model_files import choose_weights, is_description, read_weight_map, whole_name
+from tokenmill.storage.web_client import WebClient
 
 __all__ = ["HubModel", "download_file"]
 
