@@ -16,9 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 def check(root: Path, files: dict[str, str]) -> tuple[int, list[str], dict[str, dict[str, Any]]]:
     """Exit status, breaches as ``path:line: rule`` and the rows by name."""
-    exemption = "storage:fsspec" if "fsspec" in files.get("storage.py", "") else ""
-    rules = (ROOT / "setup.cfg").read_text()
-    (root / "setup.cfg").write_text(re.sub(r"(?<=deferred_for_start =)(\n .*)+", f" {exemption}", rules))
+    shutil.copy(ROOT / "setup.cfg", root)
     for name, text in files.items():
         path = root / "src/tokenmill" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -70,21 +68,13 @@ BREACHES = {
         {"data/words.py": "from tokenmill.models import presets\n", "models/presets.py": ""},
         "data/words.py:1: sideways",
     ),
-    "deferred, ours": (
-        {"cli.py": "def f() -> None:\n    import tokenmill.config\n", "config.py": ""},
-        "cli.py:2: deferred",
+    "up, inside a function": (
+        {"config.py": "def f() -> None:\n    import tokenmill.cli\n", "cli.py": ""},
+        "config.py:2: up",
     ),
-    "deferred, of the base install": (
-        {"cli.py": "def f() -> None:\n    import yaml\n"},
-        "cli.py:2: deferred",
-    ),
-    "deferred for the start, by another module": (
-        dict.fromkeys(["errors.py", "storage.py"], "def f() -> None:\n    import fsspec\n"),
-        "errors.py:2: deferred",
-    ),
-    "deferred, in a method": (
-        {"cli.py": "class C:\n    def f(self) -> None:\n        if self:\n            import json\n"},
-        "cli.py:4: deferred",
+    "up, from a module with a layer of its own": (
+        {"checkpoint/index.py": "import tokenmill.checkpoint.tensor_files\n"},
+        "checkpoint/index.py:1: up",
     ),
     "cycle": (
         {
@@ -160,8 +150,12 @@ KEPT = {
         "__init__.py": "__version__ = '1'\n",
     },
     "the folder and its modules": {"data/__init__.py": "from tokenmill.data import a\n", "data/a.py": ""},
-    "deferred, optional": {"data/a.py": "def f() -> None:\n    import trafilatura\n"},
-    "deferred for the start": {"storage.py": "def f() -> None:\n    import fsspec.spec\n"},
+    "down, inside a function": {"cli.py": "def f() -> None:\n    import tokenmill.config\n", "config.py": ""},
+    "a folder between an entry and a foundation": {
+        "data/pipeline.py": "import tokenmill.data.filters.a\n",
+        "data/filters/a.py": "import tokenmill.data.document\n",
+        "data/document.py": "",
+    },
     "lean": {"training/a.py": "import json\nimport numpy\nimport torch\nfrom safetensors import x\n"},
     "torch": {"models/a.py": "import torch\n"},
     "environment": {"executors/worker.py": "import os\nx = os.environ['A']\n"},
@@ -188,10 +182,14 @@ def test_valid_code_passes(tmp_path: Path, name: str) -> None:
     assert all(row["ok"] for row in rows.values())
 
 
-def test_an_exemption_that_nothing_uses_is_found(tmp_path: Path) -> None:
-    code, found, _ = check(tmp_path, {"storage.py": "import fsspec\n"})
-    line = (tmp_path / "setup.cfg").read_text().splitlines().index("deferred_for_start = storage:fsspec") + 1
-    assert (code, found) == (1, [f"setup.cfg:{line}: exemption"])
+def test_a_circle_of_a_folder_and_a_module_is_found(tmp_path: Path) -> None:
+    files = {
+        "data/readers.py": "import tokenmill.data.formats.csv\n",
+        "data/formats/csv.py": "",
+        "data/formats/rows.py": "import tokenmill.data.readers\n",
+    }
+    code, found, _ = check(tmp_path, files)
+    assert (code, found) == (1, ["data/formats/rows.py:1: folder_cycle", "data/readers.py:1: folder_cycle"])
 
 
 def test_one_long_function_in_ten_is_too_many(tmp_path: Path) -> None:
