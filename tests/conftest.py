@@ -196,7 +196,7 @@ def downloads(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module", autouse=True)
 def empty_cache(downloads: Path) -> Iterator[None]:
     """Every test file begins with an empty cache; the language model is still downloaded only once."""
-    language_id = importlib.import_module("tokenmill.data.trained.language_id")
+    language_id = importlib.import_module("tokenmill.data.classifiers.language_id")
     obtain_archive = language_id.obtain_archive
 
     def obtain_once(archive: Any, folder: Path) -> Path:

@@ -149,7 +149,7 @@ def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     (tmp_path / "openai.py").write_text("OpenAI = None")  # the agent is only imported
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr("tokenmill.data.trained.language_id.obtain", lambda **_: False)  # no network
+    monkeypatch.setattr("tokenmill.data.classifiers.language_id.obtain", lambda **_: False)  # no network
     yield
     own = {path.stem for path in tmp_path.iterdir()} - {"tests"}
     for name in [name for name in sys.modules if name.partition(".")[0] in own]:

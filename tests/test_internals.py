@@ -14,8 +14,8 @@ import torch
 
 from tokenmill import native
 from tokenmill.base import internals
+from tokenmill.data.classifiers import fasttext_model
 from tokenmill.data.extraction import extractors
-from tokenmill.data.trained import fasttext_model
 from tokenmill.errors import VersionError
 from tokenmill.evaluation.harness import catalog, stored
 from tokenmill.kernels import adamw, attention, attention_cuda, swiglu

@@ -9,7 +9,7 @@ import pytest
 from own_home import remove_downloads
 from tools.lib.program import ROOT
 
-from tokenmill.data.trained import language_id
+from tokenmill.data.classifiers import language_id
 from tokenmill.evaluation.tasks.cache import cache_folder
 
 ENTER = """

@@ -3,7 +3,7 @@
 import pytest
 
 from tokenmill.config import yaml_values
-from tokenmill.data.trained.model_languages import languages_in
+from tokenmill.data.filters.model_languages import languages_in
 from tokenmill.errors import ConfigError
 
 

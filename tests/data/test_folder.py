@@ -17,7 +17,7 @@ from tokenmill.api.planned_files import plan_files
 from tokenmill.data.extraction.worker import Worker
 from tokenmill.data.readers import ReaderConfig, account_of, read_again, read_documents, report_reading
 from tokenmill.data.removal.hits import list_wholes
-from tokenmill.data.removal.rules import Rules
+from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.errors import FormatError, InputError, MissingExtraError
 from tokenmill.inputs.edits import _digest_content
 from tokenmill.listing.input_files import InputFile
@@ -279,7 +279,7 @@ def test_tasks_share_a_mailbox(read, tmp_path):
 
 
 def test_a_text_that_does_not_fit_the_guess_is_skipped(read, monkeypatch):
-    monkeypatch.setattr("tokenmill.data.formats.encodings.guess_file_encoding", lambda _: "cp1252")
+    monkeypatch.setattr("tokenmill.data.text.encodings.guess_file_encoding", lambda _: "cp1252")
     ids, summary = read(NOTES | {"a.txt": "Grüße".encode("cp850")})
     assert ids == list(NOTES)
     assert "a.txt: unknown_encoding" in summary

@@ -18,8 +18,8 @@ from tools.lib.hub_uploads import WritableHub
 from tools.lib.web_mock import Reply
 
 from tokenmill import recipes, storage
+from tokenmill.data.formats.column_types import infer_type, merge_types
 from tokenmill.data.publishing import destination
-from tokenmill.data.publishing.columns import infer_type, merge_types
 from tokenmill.data.publishing.destination import list_data_files
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.recipes.editions import file_of_edition

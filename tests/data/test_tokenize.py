@@ -19,7 +19,7 @@ from tokenmill.data.tokenize import (
     run,
     run_train,
 )
-from tokenmill.data.tokenizer_report import display_token
+from tokenmill.data.vocabulary.tokenizer_report import display_token
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped, Tolerance
@@ -420,7 +420,7 @@ def test_the_sample_is_spread_over_the_input(
     def sample(max_text_bytes: int) -> list[str]:
         seen: list[str] = []
         monkeypatch.setattr(
-            "tokenmill.data.tokenizer_training.train_tokenizer",
+            "tokenmill.data.vocabulary.tokenizer_training.train_tokenizer",
             lambda texts, *_: seen.extend(texts) or tokenizer,
         )
         config = TrainTokenizerConfig(max_text_bytes=max_text_bytes, report_text_bytes=0)

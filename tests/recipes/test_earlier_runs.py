@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.data.removal.record import read_removals
+from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.corpus.earlier import _warn_of_other_languages
 from tokenmill.recipes.upgrades import load_for_run

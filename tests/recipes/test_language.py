@@ -10,13 +10,13 @@ import pytest
 from tokenmill import recipes
 from tokenmill.config import yaml_values
 from tokenmill.data import pipeline
+from tokenmill.data.classifiers.fasttext_model import read_labels
 from tokenmill.data.document import Document
+from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.filters.fineweb2_languages import language_codes
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.filters.on_prose import keeping_structure
-from tokenmill.data.multilingual.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.multilingual.names import find_language
-from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.recipes.corpus import language as option

@@ -57,7 +57,7 @@ def index(tmp_path, monkeypatch):
     )
     variables = {"PIP_CONFIG_FILE": "/dev/null", "UV_NO_CONFIG": "1", "PIP_NO_INDEX": "1"}
     variables["PIP_FIND_LINKS"] = wheel.parent.as_uri()
-    monkeypatch.setattr("tokenmill.data.trained.package_index.variables", lambda: variables)
+    monkeypatch.setattr("tokenmill.data.classifiers.package_index.variables", lambda: variables)
     for module in ("pages", "items"):
         monkeypatch.setattr(f"tokenmill.sample_data.{module}.load_sources", lambda: sources)
     return wheel

@@ -145,7 +145,7 @@ def test_the_answer_of_the_index_is_reported(archives, tmp_path, monkeypatch, of
         (tmp_path / "index").mkdir()
         (tmp_path / "index" / offered).touch()
         variables["PIP_FIND_LINKS"] = (tmp_path / "index").as_uri()
-    monkeypatch.setattr("tokenmill.data.trained.package_index.variables", lambda: variables)
+    monkeypatch.setattr("tokenmill.data.classifiers.package_index.variables", lambda: variables)
     with pytest.raises(InputError, match=message):
         obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
 

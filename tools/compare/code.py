@@ -28,7 +28,7 @@ import zstandard
 from tools.lib.program import Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import output_files, run_cli
 
-from tokenmill.data.trained.package_index import Archive, obtain_archive
+from tokenmill.data.classifiers.package_index import Archive, obtain_archive
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -21,10 +21,10 @@ from typing import Literal
 import yaml
 from tools.lib.program import Row, new_parser, new_row, report
 
-from tokenmill.data.code.licence_scope import FolderLicences, find_file_licence
 from tokenmill.data.document import Document
 from tokenmill.data.filters import code_origin
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.source_files.licence_scope import FolderLicences, find_file_licence
 from tokenmill.listing.locations import files_of_paths
 from tokenmill.run_folder.jobs.plan import cut
 

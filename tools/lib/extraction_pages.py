@@ -22,8 +22,8 @@ from resiliparse.extract.html2text import extract_plain_text
 from tools.lib.tasks import piece_of
 
 from tokenmill.data.extraction.agreement import token_f1, tokens_of
-from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.readers import read_documents
+from tokenmill.data.text.encodings import decode_html
 
 __all__ = [
     "MANUALS_CACHE",

@@ -23,7 +23,7 @@ from pathlib import Path, PurePosixPath
 from tools.lib import quickstart_rst
 from tools.lib.quickstart_progress import Stage
 
-from tokenmill.data.trained.package_index import FIX, Archive
+from tokenmill.data.classifiers.package_index import FIX, Archive
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.samples import fill_once
 from tokenmill.sample_data.archives import ModelSource, Sources, download_all

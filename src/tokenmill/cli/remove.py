@@ -14,7 +14,7 @@ from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.api.removal.readers import accept_trainings
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.data.removal.record import read_removals
+from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import ConfigError
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reading import read_run

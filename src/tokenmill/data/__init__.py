@@ -4,30 +4,46 @@
                                         │                    │                  │
                                         └───────────> rejected, with a reason <─┘
 
-Jobs exchange files in the documents format (``document``).
+Jobs exchange files in the documents format (``document``). Imports go down this list, never up.
 
-    pipeline                 passes documents through blocks, from ``readers`` to ``writers``
-    rows                     the same files as rows, with their cells unchanged
-    row_layout               where a document keeps the cells of its row
-    flat_tables/             rows as one CSV, Excel, JSON lines or Parquet file, with the user's columns
-    formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
-    extract, extraction/     main text of HTML pages
-    consent/                 opt-outs and licences of pages; robots.txt
-    text/, words/            lines and characters; word splitting and normalisation
-    datatrove_blocks/        faster word splitting for the blocks of a datatrove script
-    filters/                 blocks that drop or edit documents
-    trained/                 models behind trained filters, and the jobs that train them
-    dedup/, decontaminate    removal of duplicates and of benchmark items
-    stats/, inspect/         corpus statistics, search and HTML views
-    selection/               quality buckets, upsampling, topic clusters, prompts for synthetic text
-    tokenize, text_index     token shards, or an index for tokenizing on the fly
-    tokenizer_training       from a sample of documents to a tokenizer
-    heldout                  the choice of held-out documents
-    removal/                 takes documents out of a finished run
-    user_values              the columns that a removal and a search read, without our annotations
-    fetch                    copies of remote input, for nodes without internet
+Entries, which recipes name:
+
+    pipeline, fineweb2       pass documents through blocks
     dataset_folder           export for Hugging Face's ``datasets``
-    publishing/              its typed columns, its card, and its way to a folder or the Hub
+    flat_tables/             rows as one CSV, Excel, JSON lines or Parquet file, with the user's columns
+    publishing/              the card of a data set, and its way to a folder or the Hub
+    removal/                 takes documents out of a finished run
+    trained/                 trains the models of filters
+    selection/               quality buckets, upsampling, topic clusters, prompts for synthetic text
+    dedup/                   removal of duplicates
+    decontaminate_jobs       removal of benchmark items
+    stats/, inspect/         corpus statistics, search and HTML views
+    text_index, tokenize     an index for tokenizing on the fly, or token shards
+    vocabulary/, code/       training of a tokenizer; whole repositories as documents
+    consent/, url_jobs       indexes of robots.txt and of blocklists
+    fetch                    copies of remote input, for nodes without internet
+
+Reading, writing and blocks:
+
+    block_runner             runs blocks over the documents of a shard
+    rows, readers, writers   files as unchanged rows, or as documents
+    removal_rules/           keeps removed documents out of every job
+    extract, decontaminate   the blocks that extract the main text of a page, and that find benchmark items
+    source_files/, wiki/     the readers of source code and of Wikipedia
+    multilingual/            names of languages
+    filters/                 blocks that drop or edit documents
+    classifiers/             the models that filters run
+
+Foundations:
+
+    formats/                 parsers: web archives, JSON lines, Parquet, CSV, text
+    terms_of_use/            opt-outs and licences of pages
+    extraction/              the text of HTML, PDF and office files
+    words/, text/            word splitting and normalisation; characters and encodings
+    datatrove_blocks/        faster word splitting for the blocks of a datatrove script
+    heldout, user_values     the choice of held-out documents; the columns that a removal and a search read
+    guard, batches           documents in batches, of which a failing one is skipped and named
+    document, row_layout     a document, and where it keeps the cells of its row
 
 >>> from tokenmill.data.document import Document, to_line
 >>> to_line(Document(id="a", text="A text.")).decode().strip()

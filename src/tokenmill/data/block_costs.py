@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from tokenmill.data.extract import ExtractConfig
-from tokenmill.data.multilingual.by_language import ByLanguageConfig
+from tokenmill.data.filters.by_language import ByLanguageConfig
 from tokenmill.data.words.languages import JIEBA, SPACY_PREFIX
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.workload import Workload

@@ -27,8 +27,8 @@ from tokenmill.data.readers import (
     read_batches,
     report_reading,
 )
-from tokenmill.data.removal.later_jobs import read_run_rules
-from tokenmill.data.removal.rules import Rules
+from tokenmill.data.removal_rules.later_jobs import read_run_rules
+from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import FormatError

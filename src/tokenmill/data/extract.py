@@ -15,9 +15,9 @@ from tokenmill.data.extraction.fast.text import find_size_breach, main_text
 from tokenmill.data.extraction.worker import Extraction, Worker
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.formats.html import is_html
 from tokenmill.data.formats.office import CONVERTED_KEY
 from tokenmill.data.formats.pdf import PAGES_KEY
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.data.wiki.reader import REVISION_KEY
 
 __all__ = ["ExtractConfig"]

@@ -10,6 +10,7 @@ from tokenmill import storage
 from tokenmill.config.values import Place, check_range, unknown
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.classifiers.fasttext_model import read_labels
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.fineweb2_languages import rules_of
@@ -18,7 +19,6 @@ from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityCo
 from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError

@@ -14,16 +14,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import BinaryIO
 
-from tokenmill.data.code.reader import suggest_recipe
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
-from tokenmill.data.formats.encodings import decode_by_guess, find_superset
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.text import may_guess_encoding
 from tokenmill.data.formats.xlsx import read_xlsx
+from tokenmill.data.source_files.reader import suggest_recipe
+from tokenmill.data.text.encodings import decode_by_guess, find_superset
 from tokenmill.errors import InputError
 from tokenmill.listing.file_types import FileType, InputSurvey, find_type, may_be_document
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.data.batches import Batch
+from tokenmill.data.copy_ids import has_copies, original_id
 from tokenmill.data.document import Document
-from tokenmill.data.selection.copies import has_copies, original_id
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 

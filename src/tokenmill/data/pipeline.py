@@ -14,9 +14,11 @@ from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, pieces_of, with_inputs
 from tokenmill.data.block_runner import Samples, excerpt, run_blocks
+from tokenmill.data.classifiers.encoder_loading import PACKAGES
 from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters.base import Block
+from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
 from tokenmill.data.filters.c4_paragraphs import C4Paragraphs, C4ParagraphsConfig
 from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig
@@ -55,13 +57,11 @@ from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
 from tokenmill.data.filters.unigram import Unigram, UnigramConfig
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
-from tokenmill.data.multilingual.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.readers import (
     ReaderConfig,
     account_of,
 )
 from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
-from tokenmill.data.trained.encoder_files import PACKAGES
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import FixScope, TokenmillError
 from tokenmill.run_folder.jobs.job import Task

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.data.classifiers import language_id
+from tokenmill.data.classifiers.fasttext_model import load_text_model
 from tokenmill.data.extraction.fast.text import load_models
-from tokenmill.data.trained import language_id
-from tokenmill.data.trained.fasttext_model import load_text_model
 from tokenmill.data.words import characters
 from tokenmill.data.words.hashes import hash_codes
 from tokenmill.native.pending import is_loaded
@@ -18,7 +18,7 @@ _MODULES = {
     "code_licence": ("licenseclassifier",),
     "code_source": ("dulwich.repo",),
     "extract": (
-        "tokenmill.data.consent.places",
+        "tokenmill.data.terms_of_use.places",
         "tokenmill.data.text.utf8",
         "fastwarc.stream_io",
         "resiliparse.parse.encoding",

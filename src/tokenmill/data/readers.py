@@ -33,7 +33,6 @@ import orjson
 from tokenmill import storage
 from tokenmill.data import folder
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch, cut_batches
-from tokenmill.data.code.reader import is_folder, read_code, suggest_recipe
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import RowMode, WholeInput
 from tokenmill.data.formats.arc import read_arc
@@ -49,7 +48,8 @@ from tokenmill.data.formats.text import read_text
 from tokenmill.data.formats.warc import read_warc
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.guard import report_skipped
-from tokenmill.data.removal.later_jobs import read_run_rules
+from tokenmill.data.removal_rules.later_jobs import read_run_rules
+from tokenmill.data.source_files.reader import is_folder, read_code, suggest_recipe
 from tokenmill.data.wiki.reader import SENTENCES_KEY, read_mediawiki, wiki_worker
 from tokenmill.errors import FormatError, InputError
 from tokenmill.listing.file_types import (

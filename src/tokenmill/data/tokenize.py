@@ -19,14 +19,18 @@ from tokenmill.config.values import added, check_range
 from tokenmill.data.batches import Batch, cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input, encode_repositories
 from tokenmill.data.document import Document
-from tokenmill.data.formats.html import is_html
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_batches, report_reading
-from tokenmill.data.removal.later_jobs import without_removed
+from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
-from tokenmill.data.tokenizer_report import add_to_report
-from tokenmill.data.tokenizer_training import TrainTokenizerConfig, estimate_training, write_trained_tokenizer
+from tokenmill.data.text.html_detection import is_html
+from tokenmill.data.vocabulary.tokenizer_report import add_to_report
+from tokenmill.data.vocabulary.tokenizer_training import (
+    TrainTokenizerConfig,
+    estimate_training,
+    write_trained_tokenizer,
+)
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.run_folder.jobs.job import Piece, Task

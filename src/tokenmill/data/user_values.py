@@ -7,9 +7,9 @@ also match the digits of a score or of a cluster's id, and remove an unrelated d
 from collections.abc import Iterator
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.row_layout import RowLayout, find_owners
-from tokenmill.data.selection.copies import original_id
 
 __all__: list[str] = []
 

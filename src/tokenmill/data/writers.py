@@ -10,8 +10,8 @@ from tokenmill.config.values import check_range
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
 from tokenmill.data.formats.kept_rows import drop_outdated_cells
 from tokenmill.data.formats.tables import TableSink
-from tokenmill.data.removal.frames import LayoutWriter, read_layout
-from tokenmill.data.removal.later_jobs import read_run_rules
+from tokenmill.data.removal_rules.frames import LayoutWriter, read_layout
+from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task, TaskOutput
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.data.consent.robots_txt import CRAWLERS_BY_VERSION
+from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION
 from tokenmill.errors import ConfigError
 from tokenmill.inputs.finder import input_url
 from tokenmill.inputs.robots_records import find_robots_records

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tokenmill.config.yaml_values import build, load_yaml
-from tokenmill.data.trained.package_index import Archive, download, obtain_archive
+from tokenmill.data.classifiers.package_index import Archive, download, obtain_archive
 from tokenmill.inputs.finder import HOME
 from tokenmill.listing.samples import locate_cache
 

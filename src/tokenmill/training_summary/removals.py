@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from tokenmill.data.removal.record import Removal, read_removals
-from tokenmill.data.stats.groups import domain_of
+from tokenmill.data.groups import domain_of
+from tokenmill.data.removal_rules.record import Removal, read_removals
 from tokenmill.run_folder.files.paths import find_run, parse_job_path
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.ledger import JobFolder

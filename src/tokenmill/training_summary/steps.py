@@ -19,8 +19,8 @@ import numpy as np
 
 from tokenmill.config.values import build
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.data.removal.record import ShardCut
-from tokenmill.data.stats.groups import domain_of
+from tokenmill.data.groups import domain_of
+from tokenmill.data.removal_rules.record import ShardCut
 from tokenmill.data.text_index import EXTENSION, TextShard
 from tokenmill.operations.passes.steps import StepPart, pass_step
 from tokenmill.run_folder.jobs.job import Piece

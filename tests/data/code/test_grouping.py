@@ -6,7 +6,7 @@ from tokenmill.data import document as documents
 from tokenmill.data.code.grouping import _hash_group, _read_range
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.readers import read_documents
-from tokenmill.data.removal.frames import cut_documents
+from tokenmill.data.removal_rules.frames import cut_documents
 from tokenmill.run_folder.jobs.job import Piece
 
 

@@ -16,11 +16,11 @@ from dulwich.object_store import DiskObjectStore
 
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.data.code import sources
-from tokenmill.data.code.notebooks import convert_notebook
 from tokenmill.data.document import Document
 from tokenmill.data.filters.code_origin import CodeSource, CodeSourceConfig
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.source_files import sources
+from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.listing.cache import listings

@@ -8,11 +8,11 @@ from remote_inputs import DUMP, invoke
 from tools.lib.web_mock import write_dump
 
 from tokenmill import recipes, storage
-from tokenmill.data.consent.robots_index import RobotsIndex
 from tokenmill.data.consent.robots_jobs import RobotsJobConfig, run_index, run_records
-from tokenmill.data.consent.robots_txt import AI_CRAWLERS, find_disallowed, parse_robots, split_url
-from tokenmill.data.consent.signals import read_signals
+from tokenmill.data.filters.robots_index import RobotsIndex
 from tokenmill.data.readers import read_documents
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, find_disallowed, parse_robots, split_url
+from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.recipes.loading import load_edition
 from tokenmill.run_folder.reading import folders_of

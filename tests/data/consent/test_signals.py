@@ -2,10 +2,10 @@
 
 import pytest
 
-from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
 from tokenmill.data.filters.consent import Consent, ConsentConfig
 from tokenmill.data.readers import read_documents
+from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError, InputError
 
 NOAI = '<meta name="robots" content="noai">'

@@ -23,8 +23,8 @@ from tokenmill.data.dedup.sentences import (
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.text.plain import plain
+from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.words import languages, lexicon, normalise, split_words, words_of
-from tokenmill.data.words.rules import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece, Task
 

@@ -17,13 +17,13 @@ import pytest
 from kenlm_package import need_kenlm
 from tiny_encoder import tiny_encoder
 
-from tokenmill.data.consent.robots_index import pack_answer, write_part
+from tokenmill.data.classifiers.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.decontaminate import IndexedItem, write_index
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
+from tokenmill.data.filters.robots_index import pack_answer, write_part
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
 from tokenmill.data.text.plain import plain
-from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.words import lexicon, words_of
 from tokenmill.data.words.chunks import ngram_hashes
 

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from tokenmill.config.values import Place
+from tokenmill.data.classifiers.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.document import Document
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, LabelScore, cut
-from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.errors import ConfigError, InputError
 
 GOOD, BAD = "sun sun sun", "mud mud mud"

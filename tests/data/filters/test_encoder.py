@@ -14,8 +14,8 @@ from tokenmill import encoders, recipes
 from tokenmill.data import pipeline
 from tokenmill.data.document import Document
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
+from tokenmill.data.filters.model_languages import languages_in, model_card
 from tokenmill.data.trained import encoder_files
-from tokenmill.data.trained.model_languages import languages_in, model_card
 from tokenmill.errors import ConfigError, FormatError, InputError
 
 TEXTS = ["the mill " * 5, "", "buy now " * 99, "the town " * 4 + "mill", "x" * 300 + " river town" * 30]

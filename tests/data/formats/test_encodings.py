@@ -1,6 +1,6 @@
 import pytest
 
-from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.text.encodings import decode_html
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
-from tokenmill.data.formats.html import is_html
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.run_folder.jobs.job import Piece
 
 BODY = "<p>" + "Ein Satz über den Fluß und die alte Mühle. " * 20 + "</p>"

@@ -8,8 +8,8 @@ from pyarrow import parquet
 from tools.lib.fuzzing.documents import read_and_write, warc
 
 from tokenmill.data.formats.archives import Headers
-from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.formats.json_text import values_in
+from tokenmill.data.text.encodings import decode_html
 
 
 def read(path, data):

@@ -14,14 +14,14 @@ from tokenmill.data.document import Document, DocumentWriter, read_frames
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.readers import read_documents
-from tokenmill.data.removal import rules as rules_module
-from tokenmill.data.removal.frames import LayoutWriter, cut_documents
 from tokenmill.data.removal.journal import begin_removal
-from tokenmill.data.removal.later_jobs import read_run_rules
-from tokenmill.data.removal.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.rows import cut_rows
-from tokenmill.data.removal.rules import Rules, anchor_text, fingerprint_text
+from tokenmill.data.removal_rules import rules as rules_module
+from tokenmill.data.removal_rules.frames import LayoutWriter, cut_documents
+from tokenmill.data.removal_rules.later_jobs import read_run_rules
+from tokenmill.data.removal_rules.record import Removal, ShardCut, read_removals, write_removal
+from tokenmill.data.removal_rules.rules import Rules, anchor_text, fingerprint_text
 from tokenmill.data.writers import LineSink
 from tokenmill.errors import ConfigError, FormatError, VersionError
 from tokenmill.run_folder.jobs.job import Piece

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
-from tokenmill.data.selection.copies import original_id
 from tokenmill.data.selection.rephrase import CleanRewrite, Rewrite, RewritePromptsConfig, run_prompts
 from tokenmill.errors import ConfigError
 

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.selection import copies
-from tokenmill.data.selection.copies import original_id
 from tokenmill.data.selection.upsample import CopiesStep, Upsample, UpsampleConfig
 from tokenmill.errors import ConfigError
 

@@ -9,9 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tokenmill.data.document import Document, DocumentWriter
+from tokenmill.data.groups import domain_of, group_of, suffix_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.stats.collect import StatisticsConfig, SummaryConfig, run, run_merge
-from tokenmill.data.stats.groups import domain_of, group_of, suffix_of
 from tokenmill.data.stats.measures import MEASURES, measure
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import ConfigError, FormatError, InputError

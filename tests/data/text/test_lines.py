@@ -7,9 +7,9 @@ import pytest
 
 from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualityConfig, count_lines
 from tokenmill.data.filters.gopher_quality import count_marks
-from tokenmill.data.text.lines import break_width, is_new, new_set, num_characters, strip_span
 from tokenmill.data.words import bytes_of, lexicon
 from tokenmill.data.words.hashes import BLANKS
+from tokenmill.data.words.lines import break_width, is_new, new_set, num_characters, strip_span
 
 LETTERS = [
     "a",

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from tools.lib.manual_pages import list_written_pages
 
-from tokenmill.data.trained.bpe import train_tokenizer
-from tokenmill.data.trained.bpe_words import WordCounter
+from tokenmill.data.vocabulary.bpe import train_tokenizer
+from tokenmill.data.vocabulary.bpe_words import WordCounter
 from tokenmill.errors import InputError
 from tokenmill.tokens.tokenizer import MAX_TRAINED_WORD, TrainOptions, train
 

@@ -11,9 +11,9 @@ import numpy as np
 import orjson
 import pytest
 
-from tokenmill.data.trained import fasttext_kernel as kernel
-from tokenmill.data.trained.fasttext_model import FastTextModel, _Wrapped, load_text_model, read_labels
-from tokenmill.data.trained.fasttext_training import FastTextWeights, ModelShape
+from tokenmill.data.classifiers import fasttext_kernel as kernel
+from tokenmill.data.classifiers.fasttext_model import FastTextModel, _Wrapped, load_text_model, read_labels
+from tokenmill.data.classifiers.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.errors import InputError
 
 ODD = [

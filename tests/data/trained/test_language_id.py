@@ -10,9 +10,9 @@ import pytest
 
 from tokenmill.config import yaml_values
 from tokenmill.config.values import Place
+from tokenmill.data.classifiers import language_id
 from tokenmill.data.document import Document
 from tokenmill.data.filters.language import Language, LanguageConfig
-from tokenmill.data.trained import language_id
 from tokenmill.errors import InputError
 
 SOURCES = Path(__file__).parents[3] / "configs" / "data" / "quickstart_sources.yaml"

@@ -8,9 +8,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tokenmill.data.trained import index_client, index_settings, package_index
-from tokenmill.data.trained.index_settings import PYPI, read_index_settings
-from tokenmill.data.trained.package_index import Archive, download
+from tokenmill.data.classifiers import index_client, index_settings, package_index
+from tokenmill.data.classifiers.index_settings import PYPI, read_index_settings
+from tokenmill.data.classifiers.package_index import Archive, download
 from tokenmill.errors import InputError
 
 DATA = b"a wheel"

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tokenmill.data.classifiers.fasttext_model import LABEL_PREFIX, load_text_model
+from tokenmill.data.classifiers.fasttext_training import ModelShape
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig, LabelScore
 from tokenmill.data.filters.perplexity import Perplexity, PerplexityConfig, load_kenlm
 from tokenmill.data.filters.unigram import Unigram, UnigramConfig
 from tokenmill.data.trained import train_classifier, train_kenlm, train_unigram
-from tokenmill.data.trained.fasttext_model import LABEL_PREFIX, load_text_model
-from tokenmill.data.trained.fasttext_training import ModelShape
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 

@@ -10,9 +10,9 @@ import pytest
 from tiny_encoder import tiny_encoder
 from tools.lib.tasks import new_task, piece_of, port
 
+from tokenmill.data.filters.model_languages import model_card
 from tokenmill.data.readers import read_documents
 from tokenmill.data.trained import ratings, train_scorer
-from tokenmill.data.trained.model_languages import model_card
 from tokenmill.errors import InputError
 
 

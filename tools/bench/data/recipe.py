@@ -27,7 +27,7 @@ from tools.bench.data.frame import Bench, Stopwatch, comparison
 from tools.lib.program import ROOT, TOKENMILL, Row, format_row, new_row
 from zlib_ng import gzip_ng
 
-from tokenmill.data.trained import language_id
+from tokenmill.data.classifiers import language_id
 
 Figures = dict[str, float]
 TARGETS = {"fineweb": (1.0, 0.0), "web": (6.0, 15.0)}

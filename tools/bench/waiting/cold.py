@@ -20,8 +20,8 @@ from tools.lib.quickstart_run import SOURCES
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums
 
 import tokenmill
+from tokenmill.data.classifiers import language_id
 from tokenmill.data.heldout import is_heldout
-from tokenmill.data.trained import language_id
 from tokenmill.evaluation.scoring import HeldoutText, score_texts
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model

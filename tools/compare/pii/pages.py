@@ -12,8 +12,8 @@ from tools.lib.tasks import piece_of
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters.language import Language, LanguageConfig
-from tokenmill.data.formats.encodings import decode_html
 from tokenmill.data.readers import read_documents
+from tokenmill.data.text.encodings import decode_html
 
 
 def read_html(data: Path) -> Iterator[Document]:

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
-from tokenmill.data.consent import robots_txt
-from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import to_line
 from tokenmill.data.extraction.fast.text import main_text
-from tokenmill.data.formats.encodings import decode_html
-from tokenmill.data.formats.html import is_html
 from tokenmill.data.formats.reading import Format
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.terms_of_use import robots_txt
+from tokenmill.data.terms_of_use.signals import read_signals
+from tokenmill.data.text.encodings import decode_html
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece
 

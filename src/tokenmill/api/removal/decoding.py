@@ -7,8 +7,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.alignment.examples import Example, read_file
 from tokenmill.data.document import Document
-from tokenmill.data.removal.rules import list_strings
 from tokenmill.data.removal.scan import Decoders, search_examples, search_tokens
+from tokenmill.data.removal_rules.rules import list_strings
 from tokenmill.errors import InputError
 from tokenmill.operations.passes.steps import StepPart, pass_step
 from tokenmill.run_folder.ledger import JobFolder

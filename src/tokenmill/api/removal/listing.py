@@ -10,9 +10,9 @@ from tokenmill.data.removal import derived
 from tokenmill.data.removal.files import RunFile, RunFiles
 from tokenmill.data.removal.hits import DocumentHit, list_wholes
 from tokenmill.data.removal.journal import list_deleted
-from tokenmill.data.removal.record import Removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult, select_unseen_wholes
+from tokenmill.data.removal_rules.record import Removal
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports

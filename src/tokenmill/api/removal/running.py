@@ -14,10 +14,10 @@ from tokenmill.api.removal.listing import describe_findings, describe_record
 from tokenmill.api.removal.readers import find_reading_jobs, refuse_active
 from tokenmill.data.removal import derived, journal
 from tokenmill.data.removal.files import RunFiles
-from tokenmill.data.removal.record import Removal, read_removals
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult, measure_scan, scan_run
 from tokenmill.data.removal.staging import measure_staging
+from tokenmill.data.removal_rules.record import Removal, read_removals
 from tokenmill.errors import JobError, TokenmillError
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.trust import confirm_run

@@ -1,16 +1,8 @@
-r"""Source code as a corpus: from repositories to documents, and from documents to tokens.
+"""Whole repositories as training data, from the documents that ``source_files`` has read.
 
-    checkout, folder, archive ── sources ──┐    origin      vendored or generated
-                                           ├──  licences    of folder and file   ──► a document a file
-    rows of The Stack ───────── rows ──────┘    notebooks   as scripts
+    filtered files ──► grouping ──► one document for each repository (``parts``) ──► layout ──► tokens
 
-    ... filters, deduplication ──► grouping ──► a document a repository (``parts``) ──► layout ──► tokens
-
-``reader`` is the format ``code`` of a pipeline, and ``layout`` the option ``repositories`` of tokenization.
-
->>> from tokenmill.data.code.licence_scope import find_file_licence
->>> find_file_licence("// SPDX-License-Identifier: MIT OR Apache-2.0\n", "GPL-3.0")
-'MIT OR Apache-2.0'
+``layout`` is the option ``repositories`` of tokenization.
 """
 
 __all__: list[str] = []

@@ -17,10 +17,10 @@ import orjson
 
 from tokenmill.config.values import check_range
 from tokenmill.data.code.parts import join_files, repository_of
-from tokenmill.data.code.spool import Spool, temporary_file
 from tokenmill.data.document import Document, Frame, read_frames, read_lines, to_line
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.readers import ReaderConfig, account_of, open_piece, read_documents, report_reading
+from tokenmill.data.source_files.spool import Spool, temporary_file
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task

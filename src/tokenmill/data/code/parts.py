@@ -9,10 +9,10 @@ The text has no special tokens; ``layout`` puts their ids between the files that
 from collections import Counter
 from collections.abc import Sequence
 
-from tokenmill.data.code.licences import join_licences
-from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.code_origin import path_of
+from tokenmill.data.source_files.licences import join_licences
+from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import FormatError
 
 __all__: list[str] = []

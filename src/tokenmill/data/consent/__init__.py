@@ -1,11 +1,3 @@
-"""Opt-outs and licences of web pages; ``docs/reference/compliance.md`` lists the metadata.
-
-    HTTP headers, tags ── signals, licences ──────────────────────────┐
-    robots.txt records ── robots_jobs ──> robots_index ── robots_txt ─┴─> metadata ── filters.consent
-
->>> from tokenmill.data.consent.signals import read_signals
->>> read_signals(b'<meta name="robots" content="noai">', "utf-8")
-{'opt_outs': ['robots_meta'], 'robots_directives': ['noai']}
-"""
+"""The jobs that index a crawl's robots.txt records for ``filters.consent``; see ``terms_of_use``."""
 
 __all__: list[str] = []

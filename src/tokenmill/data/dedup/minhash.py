@@ -24,7 +24,6 @@ from numpy.typing import NDArray
 from tokenmill.config import values
 from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.code.headers import strip_licence_header
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
@@ -37,6 +36,7 @@ from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
 from tokenmill.data.readers import ReaderConfig
+from tokenmill.data.source_files.headers import strip_licence_header
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table
 from tokenmill.data.words.hashes import BLANKS, Bytes, Hashes, Ints

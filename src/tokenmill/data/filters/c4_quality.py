@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.text.lines import break_width, strip_span
 from tokenmill.data.text.plain import NO_BREAK_SPACES, Plain, plain_of
 from tokenmill.data.words import lexicon_of, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes, blank_width
 from tokenmill.data.words.languages import check_code
+from tokenmill.data.words.lines import break_width, strip_span
 from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["C4Quality", "C4QualityConfig"]

@@ -11,11 +11,11 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.config.values import Place
+from tokenmill.data.classifiers.fasttext_model import check_labels, load_text_model, read_labels
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of, source_pieces
-from tokenmill.data.trained.fasttext_model import check_labels, load_text_model, read_labels
-from tokenmill.data.words.rules import SENTENCE_ENDS
+from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 
 __all__ = ["Classifier", "ClassifierConfig", "LabelScore"]

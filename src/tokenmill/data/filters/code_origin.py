@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from typing import Literal
 from urllib.parse import quote
 
-from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.code_languages import LANGUAGES, language_of
 from tokenmill.data.filters.licence_names import PERMISSIVE, ROW_AS_SOURCE, find_id, find_nearest_id
+from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import ConfigError
 
 __all__ = ["CodeLanguage", "CodeLanguageConfig", "CodeLicence", "CodeLicenceConfig"]

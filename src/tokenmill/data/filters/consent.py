@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from tokenmill.config.values import added, unknown
-from tokenmill.data.consent.licences import FAMILIES, family_of
-from tokenmill.data.consent.robots_index import RobotsIndex
-from tokenmill.data.consent.robots_txt import FIRST_CRAWLERS, list_crawlers
-from tokenmill.data.consent.signals import DIRECTIVES, Signal
-from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.filters.robots_index import RobotsIndex
+from tokenmill.data.terms_of_use.licences import FAMILIES, family_of
+from tokenmill.data.terms_of_use.robots_txt import FIRST_CRAWLERS, list_crawlers
+from tokenmill.data.terms_of_use.signals import DIRECTIVES, Signal
+from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import ConfigError, InputError
 
 __all__ = ["Consent", "ConsentConfig", "RobotsTxt", "RobotsTxtConfig", "recorded_names"]

@@ -12,11 +12,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.config.values import check_range
+from tokenmill.data.classifiers.encoder_loading import folder_of, load_encoder, urls_of
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
+from tokenmill.data.filters.model_languages import LanguageCheck, languages_of_card
 from tokenmill.data.text.plain import plain_of
-from tokenmill.data.trained.encoder_files import folder_of, load_encoder, urls_of
-from tokenmill.data.trained.model_languages import LanguageCheck, languages_of_card
 from tokenmill.data.words.languages import check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Resources

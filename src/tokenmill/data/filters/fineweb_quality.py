@@ -11,11 +11,11 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.text.lines import blank_at, is_new, new_set
+from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.words import words_of
 from tokenmill.data.words.hashes import BLANKS, PRIME, SEED, Bytes, mix_hash
 from tokenmill.data.words.languages import check_code
-from tokenmill.data.words.rules import SENTENCE_ENDS
+from tokenmill.data.words.lines import blank_at, is_new, new_set
 from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["FineWebQuality", "FineWebQualityConfig"]

@@ -13,10 +13,10 @@ from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.text.lines import blank_at, break_width
 from tokenmill.data.words import Words, word_hash, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code
+from tokenmill.data.words.lines import blank_at, break_width
 from tokenmill.native import compiled_lean
 
 __all__ = ["GopherQuality", "GopherQualityConfig"]

@@ -14,10 +14,10 @@ from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.text.lines import is_new, new_set, num_characters, strip_span
 from tokenmill.data.words import Words, words_of
 from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Bytes, Hashes, Ints, mix_hash
 from tokenmill.data.words.languages import check_code
+from tokenmill.data.words.lines import is_new, new_set, num_characters, strip_span
 from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["GopherRepetition", "GopherRepetitionConfig"]

@@ -9,11 +9,16 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.config.values import Place, added, added_mapping, check_range
+from tokenmill.data.classifiers import language_id
+from tokenmill.data.classifiers.fasttext_model import (
+    FastTextModel,
+    check_labels,
+    load_text_model,
+    read_labels,
+)
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import NO_BREAK_SPACES, plain_of
-from tokenmill.data.trained import language_id
-from tokenmill.data.trained.fasttext_model import FastTextModel, check_labels, load_text_model, read_labels
 from tokenmill.errors import ConfigError
 
 __all__ = ["Language", "LanguageConfig"]

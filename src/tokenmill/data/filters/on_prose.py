@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
+from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.filters.c4_prose import ProseC4
 from tokenmill.data.filters.c4_quality import C4QualityConfig
 from tokenmill.data.filters.c4_structure import StructuredC4
@@ -12,7 +13,6 @@ from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityCo
 from tokenmill.data.filters.gopher_repetition import GopherRepetition
 from tokenmill.data.filters.language import Language
 from tokenmill.data.filters.split import Split, SplitConfig
-from tokenmill.data.multilingual.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.text.prose import KINDS_KEY, find_body, prose_of
 from tokenmill.data.words import words_of
 

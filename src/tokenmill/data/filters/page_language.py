@@ -13,7 +13,7 @@ from tokenmill.data.extraction.fast.scan import scan
 from tokenmill.data.extraction.fast.text import block_texts, find_size_breach
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig
-from tokenmill.data.formats.html import is_html
+from tokenmill.data.text.html_detection import is_html
 
 __all__ = ["PageLanguage", "PageLanguageConfig"]
 

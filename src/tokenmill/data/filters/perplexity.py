@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from tokenmill import storage
+from tokenmill.data.classifiers.fasttext_model import local_file
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
-from tokenmill.data.trained.fasttext_model import local_file
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.native import optional
 

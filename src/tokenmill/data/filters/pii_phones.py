@@ -15,10 +15,10 @@ from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
+from tokenmill.data.filters.model_languages import language_code
 from tokenmill.data.filters.pii_numbers import DIGITS
 from tokenmill.data.filters.pii_rules import Span
-from tokenmill.data.stats.groups import host_of
-from tokenmill.data.trained.model_languages import language_code
+from tokenmill.data.groups import host_of
 from tokenmill.errors import ConfigError
 from tokenmill.native import optional
 

@@ -10,8 +10,8 @@ import orjson
 from tokenmill.data.document import ByteSink
 from tokenmill.data.flat_tables.survey import FlatTable
 from tokenmill.data.formats.cells import HEXADECIMAL, format_cell
+from tokenmill.data.formats.column_types import ColumnType, arrow_type
 from tokenmill.data.formats.tables import ArrowFile
-from tokenmill.data.publishing.columns import ColumnType, arrow_type
 from tokenmill.native import optional
 
 __all__: list[str] = []

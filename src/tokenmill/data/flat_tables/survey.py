@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.data.formats.cells import parse_exactly
-from tokenmill.data.publishing.columns import ColumnType, infer_type, merge_types
+from tokenmill.data.formats.column_types import ColumnType, infer_type, merge_types
 from tokenmill.data.row_layout import RowLayout, list_text_cells
 
 __all__: list[str] = []

@@ -6,12 +6,15 @@ r"""Input formats: bytes in; documents, and counts of all other records, out.
 
 ``tokenmill.data.readers`` chooses among them by file name; ``reading`` has their config and shared logic.
 ``lines`` decompresses with ``containers`` and decodes with ``text_encoding``. Web archives pass ``members``
-(decompression), ``archives`` (records), ``bodies`` (HTTP) and ``encodings`` (charsets). ``tables`` writes
-Parquet and Arrow. ``pdf`` reads PDF files, alone and in archives.
+(decompression), ``archives`` (records), ``bodies`` (HTTP) and ``text.encodings`` (charsets). ``tables``
+writes Parquet and Arrow with ``column_types``. ``pdf`` reads PDF files, alone and in archives.
 
 >>> from tokenmill.data.formats.reading import find_text
 >>> find_text({"page": {"parts": [{"text": "One."}, {"text": "Two."}]}}, "page.parts.text")
 'One.\nTwo.'
+>>> from tokenmill.data.formats.column_types import infer_type, merge_types
+>>> merge_types(infer_type({"score": 1}), infer_type({"score": 0.5, "tags": ["a"]}))
+{'score': 'float64', 'tags': ['string']}
 """
 
 __all__: list[str] = []

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.encodings import guess_file_encoding
 from tokenmill.data.formats.progress import ReadProgress
+from tokenmill.data.text.encodings import guess_file_encoding
 from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
 from tokenmill.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 from tokenmill.run_folder.jobs.job import Job, Piece

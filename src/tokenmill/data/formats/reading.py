@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal
 import orjson
 
 from tokenmill.config.values import added, check_range
-from tokenmill.data.consent.signals import read_signals
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account, RowMode
 from tokenmill.data.formats.characters import repair_strings
@@ -25,6 +24,7 @@ from tokenmill.data.formats.kept_rows import (
 )
 from tokenmill.data.formats.metadata import make_writable
 from tokenmill.data.row_layout import RowLayout
+from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
 from tokenmill.data.document import ByteSink, Document, dump_metadata, to_line
-from tokenmill.data.publishing.columns import FIXED, ColumnType, arrow_type, name_columns, to_cell
+from tokenmill.data.formats.column_types import FIXED, ColumnType, arrow_type, name_columns, to_cell
 from tokenmill.native import optional
 
 __all__ = ["COLUMNS", "TableSink"]

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.encodings import decode_by_guess
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.text.encodings import decode_by_guess
 from tokenmill.listing.file_types import COMPRESSIONS
 
 __all__ = ["read_text"]

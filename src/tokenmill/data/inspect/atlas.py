@@ -23,8 +23,8 @@ import orjson
 
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
+from tokenmill.data.groups import domain_of
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.stats.groups import domain_of
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.html import page
 from tokenmill.html.markup import Html, tag

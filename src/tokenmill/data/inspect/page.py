@@ -10,10 +10,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.document import EXTENSION, Document
+from tokenmill.data.groups import UNKNOWN, domain_of
 from tokenmill.data.inspect import search, tokens
 from tokenmill.data.inspect.atlas import add_to_sample
 from tokenmill.data.readers import ReaderConfig, read_documents
-from tokenmill.data.stats.groups import UNKNOWN, domain_of
 from tokenmill.errors import ConfigError
 from tokenmill.html import page, units
 from tokenmill.html.markup import Html, join, tag

@@ -21,10 +21,10 @@ import orjson
 from tokenmill import storage
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import ByteSink, Document, dump_metadata
+from tokenmill.data.groups import domain_of
 from tokenmill.data.inspect.queries import GAP, WORD_FIELDS, ParsedQuery, build_analyzer, mark_gaps
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
-from tokenmill.data.stats.groups import domain_of
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.native import optional

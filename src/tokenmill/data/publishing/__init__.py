@@ -6,10 +6,6 @@
     earlier jobs ── history ── card ───────── jobs.run_commit         completes the data set
 
 ``layout`` has the paths of the Parquet files at the destination.
-
->>> from tokenmill.data.publishing.columns import infer_type, merge_types
->>> merge_types(infer_type({"score": 1}), infer_type({"score": 0.5, "tags": ["a"]}))
-{'score': 'float64', 'tags': ['string']}
 """
 
 __all__: list[str] = []

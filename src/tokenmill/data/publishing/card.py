@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from tokenmill.data.publishing.columns import FIXED, describe_type, name_columns
+from tokenmill.data.formats.column_types import FIXED, describe_type, name_columns
 from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.layout import build_glob
 from tokenmill.data.publishing.survey import Survey

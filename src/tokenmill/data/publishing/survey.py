@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.consent import recorded_names
-from tokenmill.data.publishing.columns import ColumnType, infer_type, merge_types
+from tokenmill.data.formats.column_types import ColumnType, infer_type, merge_types
 from tokenmill.errors import InputError
 
 __all__ = ["Survey"]

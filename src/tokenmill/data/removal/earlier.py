@@ -17,8 +17,8 @@ from tokenmill.data.dedup.order import content_hash, hash_name
 from tokenmill.data.dedup.signatures import NAME, TEXT, Rows, SignatureFile
 from tokenmill.data.document import Document
 from tokenmill.data.removal.files import RunFiles
-from tokenmill.data.removal.record import read_removals
 from tokenmill.data.removal.request import Request
+from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.data.text.plain import plain_of
 from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import find_run

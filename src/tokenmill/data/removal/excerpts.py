@@ -11,7 +11,7 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.data.removal.hits import DocumentHit, dump_grams, hash_grams, load_grams
-from tokenmill.data.removal.rules import Rules, list_strings
+from tokenmill.data.removal_rules.rules import Rules, list_strings
 from tokenmill.storage.names import JOB_YAML
 
 __all__: list[str] = []

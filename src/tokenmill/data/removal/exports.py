@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.data.removal.files import path_in_run
-from tokenmill.data.removal.record import read_removals
+from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.files.places import resolve_links

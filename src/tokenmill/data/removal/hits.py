@@ -25,10 +25,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.data.code.parts import split_files
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.removal.earlier import hash_signed
-from tokenmill.data.removal.rules import Rules, digest_document, fold_text, is_markup, list_member_ids
-from tokenmill.data.selection.copies import original_id
+from tokenmill.data.removal_rules.rules import Rules, digest_document, fold_text, is_markup, list_member_ids
 from tokenmill.errors import FormatError
 
 __all__: list[str] = []

@@ -19,10 +19,10 @@ from datetime import UTC, datetime
 
 from tokenmill import storage
 from tokenmill.data.removal import derived
-from tokenmill.data.removal.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult
 from tokenmill.data.removal.staging import Staged, stage_changes
+from tokenmill.data.removal_rules.record import Removal, ShardCut, read_removals, write_removal
 from tokenmill.errors import FormatError
 from tokenmill.operations.passes.steps import StepRunner
 from tokenmill.run_folder.files.latest import show_latest

@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.list_entries import normalize_entry, normalize_line
 from tokenmill.data.removal.lists import read_list
-from tokenmill.data.removal.record import Removal
-from tokenmill.data.removal.rules import Rules, anchor_text, escape_undecoded, fingerprint_text
-from tokenmill.data.selection.copies import original_id
+from tokenmill.data.removal_rules.record import Removal
+from tokenmill.data.removal_rules.rules import Rules, anchor_text, escape_undecoded, fingerprint_text
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []

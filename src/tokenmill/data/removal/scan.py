@@ -19,6 +19,7 @@ import numpy as np
 import zstandard
 
 from tokenmill import storage
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates, measure_comparisons
 from tokenmill.data.removal.excerpts import Traces, describe_traces
@@ -28,9 +29,8 @@ from tokenmill.data.removal.hits import DocumentHit, Grams, Matcher, list_answer
 from tokenmill.data.removal.ledgers import read_ledger_file
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.rows import read_any_rows, read_rows
-from tokenmill.data.removal.rules import Rules, find_url, list_strings
 from tokenmill.data.removal.shards import TokenJob, TokenSearch, list_named_rows
-from tokenmill.data.selection.copies import original_id
+from tokenmill.data.removal_rules.rules import Rules, find_url, list_strings
 from tokenmill.errors import FormatError, InputError, TokenmillError
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import is_job, parse_job_path, split_job_url

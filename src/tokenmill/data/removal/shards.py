@@ -15,7 +15,7 @@ from tokenmill.data import text_index
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.removal import exports
 from tokenmill.data.removal.hits import DocumentHit, Matcher, build_leftover_hit
-from tokenmill.data.removal.rules import find_url
+from tokenmill.data.removal_rules.rules import find_url
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens import megatron
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_TYPES

@@ -14,9 +14,7 @@ from tokenmill.data.removal import shards
 from tokenmill.data.removal.derived import DEDUP_ROLES
 from tokenmill.data.removal.excerpts import Traces, describe_traces
 from tokenmill.data.removal.files import RunFile, RunFiles
-from tokenmill.data.removal.frames import locate_layout
 from tokenmill.data.removal.ledgers import FileChange, LedgerEditor
-from tokenmill.data.removal.record import ShardCut
 from tokenmill.data.removal.rows import cut_rows, read_rows
 from tokenmill.data.removal.scan import (
     ScanResult,
@@ -24,6 +22,8 @@ from tokenmill.data.removal.scan import (
     list_indexed,
     run_check,
 )
+from tokenmill.data.removal_rules.frames import locate_layout
+from tokenmill.data.removal_rules.record import ShardCut
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.paths import JobPath, has_manifest, locate_job_folder
 from tokenmill.run_folder.jobs.job import Piece

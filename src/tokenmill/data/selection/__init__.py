@@ -9,7 +9,7 @@
     topics      clusters of documents by topic; ``topic_jobs`` has their jobs
     prompts     prompts for synthetic text
 
->>> from tokenmill.data.selection.copies import copy_id, original_id
+>>> from tokenmill.data.copy_ids import copy_id, original_id
 >>> original_id(copy_id("page", "2"))
 'page'
 """

@@ -1,46 +1,21 @@
-"""Copies of documents: their ids, and the base of blocks that make them.
-
-A copy of ``ID`` is ``ID#copy=NAME``. The mark is in the id, not in the metadata, so that it survives every
-file format and every block that derives ids. Tokenization reads it to keep held-out text out of training.
-"""
+"""The base of blocks that make copies of documents; ``copy_ids`` names the copies."""
 
 import heapq
 import itertools
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
+from tokenmill.data.copy_ids import copy_id
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.sample import draw
 
-__all__ = ["Repeat", "copy_id", "number_at", "original_id", "value_at"]
+__all__ = ["Repeat", "number_at", "value_at"]
 
-_MARK = "#copy="
-_COPY = re.compile(rf"{_MARK}\w+")
 _SPREAD_BYTES = 64_000_000
 """Text within which the copies of a document follow it; as much is held in memory."""
 _DOCUMENT_BYTES = 1000
 """Allowance for the id and metadata of a document that is held."""
-
-
-def copy_id(document_id: str, name: str) -> str:
-    """Id of a copy or a rewrite; ``name`` consists of letters, digits and underscores."""
-    return f"{document_id}{_MARK}{name}"
-
-
-def original_id(document_id: str) -> str:
-    """The id without the marks of copies.
-
-    >>> original_id("book#copy=2/7"), original_id("book/7")
-    ('book/7', 'book/7')
-    """
-    return _COPY.sub("", document_id) if _MARK in document_id else document_id
-
-
-def has_copies(ids: Iterable[str]) -> bool:
-    """Return whether any of some ids may be that of a copy, by one search."""
-    return _MARK in "".join(ids)
 
 
 def value_at(document: Document, key: str) -> object:

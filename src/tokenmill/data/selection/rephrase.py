@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.copy_ids import copy_id
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.split import parts_of
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.selection.buckets import BUCKET_KEY
-from tokenmill.data.selection.copies import copy_id, number_at
+from tokenmill.data.selection.copies import number_at
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task

@@ -1,4 +1,4 @@
-"""Corpus statistics: ``measures`` of each document, summed in a ``tally`` for each of its ``groups``.
+"""Corpus statistics: ``measures`` of each document, summed in a ``tally`` for each of its groups.
 
     documents ──collect.run──> values/NNNNN.parquet       one row per document
                           └──> tallies/NNNNN.tallies      histograms of its largest groups

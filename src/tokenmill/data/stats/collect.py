@@ -16,10 +16,10 @@ from tokenmill import storage
 from tokenmill.config.values import added, changed, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
+from tokenmill.data.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import is_chosen
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.stats.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.stats.largest import Largest, largest_groups
 from tokenmill.data.stats.measures import MEASURES, measure, measure_cheaply
 from tokenmill.data.stats.shard_tallies import ShardValues

@@ -13,8 +13,8 @@ from itertools import compress, product
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document
+from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES, Span, find_spans
-from tokenmill.data.words.rules import SENTENCE_ENDS
 
 __all__ = ["CONTENT_KINDS", "KINDS_KEY", "Prose", "ProseLine", "prose_of"]
 

@@ -1,4 +1,4 @@
-"""Files of an encoder: the job that copies them into a run, and the loading of a model from them.
+"""The job that copies the files of an encoder into a run.
 
     folder or name on the Hub ──run_import──> model/encoder.tar ──load_encoder──> filters.encoder
 
@@ -6,39 +6,19 @@ The archive is a Hugging Face folder in one file, without weights in other forma
 from the run folder and need no network.
 """
 
-import contextlib
-import shutil
 import tarfile
-import tempfile
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
-from tokenmill import storage
-from tokenmill.errors import FormatError, InputError, MissingExtraError
-from tokenmill.run_folder.jobs.job import Resources, Task
+from tokenmill.data.classifiers.encoder_loading import (
+    folder_of,
+)
+from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.storage.model_files import choose_weights, read_weight_map
 
-if TYPE_CHECKING:
-    from tokenmill.encoders import SequenceClassifier
-
-__all__ = [
-    "ARCHIVE_NAME",
-    "PACKAGES",
-    "EncoderImportConfig",
-    "folder_of",
-    "load_encoder",
-    "run_import",
-    "urls_of",
-    "write_archive",
-]
+__all__ = ["ARCHIVE_NAME", "EncoderImportConfig", "run_import", "write_archive"]
 
 ARCHIVE_NAME = "encoder.tar"
-PACKAGES = ("transformers", "torch")
-"""Packages that a model needs."""
-_SMALL_FILES = (".json", ".txt", ".model", "README.md")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,92 +46,3 @@ def write_archive(task: Task, folder: Path) -> None:
             member.size = path.stat().st_size
             with path.open("rb") as file:
                 archive.addfile(member, file)
-
-
-def urls_of(model_path: str) -> list[str]:
-    """Files of a folder, or the one archive."""
-    return [file.url for file in storage.list_files(storage.absolute(model_path))] or [model_path]
-
-
-@contextlib.contextmanager
-def folder_of(urls: Iterable[str]) -> Iterator[Path]:
-    """A temporary folder with a model, from the files of its folder or from its archive.
-
-    Raises:
-        InputError: config or weights are missing.
-        FormatError: the archive is damaged.
-    """
-    files = sorted(set(urls))
-    with tempfile.TemporaryDirectory(prefix="tokenmill-encoder-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        if len(files) == 1 and files[0].endswith(".tar"):
-            _unpack(files[0], folder)
-        else:
-            for url in _needed(files):
-                _place(url, folder / url.rpartition("/")[2])
-        yield folder
-
-
-def _needed(urls: list[str]) -> list[str]:
-    """Config, tokenizer, model card and one format of weights, from the folder of the topmost config."""
-    top = min((url for url in urls if url.endswith("/config.json")), key=len, default="").rpartition("/")[0]
-    beside = [url for url in urls if url.rpartition("/")[0] == top]
-    names = [url.rpartition("/")[2] for url in beside]
-    chosen = choose_weights(names, lambda name: read_weight_map(storage.read_json(f"{top}/{name}"), top))
-    weights = [
-        f"{top}/{name}"
-        for name in chosen
-        if name.endswith(".safetensors") or name.startswith("pytorch_model")
-    ]
-    if not top or not weights:
-        raise InputError(
-            "not the folder of a model",
-            where=top or "".join(urls[:1]),
-            expected="config.json, and model.safetensors or pytorch_model.bin",
-            got=", ".join(url.rpartition("/")[2] for url in urls[:8]),
-            fix="give the whole folder, or OWNER/NAME on the Hub; for fastText, the block is classifier",
-        )
-    return weights + [url for url in beside if url.endswith(_SMALL_FILES)]
-
-
-def _place(url: str, path: Path) -> None:
-    if storage.is_local(local := storage.cached_copy(url) or url):
-        path.symlink_to(storage.local_path(local).absolute())
-        return
-    with storage.open_input(url) as source, path.open("wb") as target:
-        shutil.copyfileobj(source, target, 1 << 24)
-
-
-def _unpack(url: str, folder: Path) -> None:
-    try:
-        with storage.open_input(url) as file, tarfile.open(fileobj=file, mode="r:") as archive:
-            _extract(archive, folder)
-    except tarfile.TarError as error:
-        raise FormatError("the archive of a model is damaged", where=url, got=str(error)) from error
-
-
-def _extract(archive: tarfile.TarFile, folder: Path) -> None:
-    """Write the regular files of an archive under their base names."""
-    for member in archive:
-        if member.isfile() and (source := archive.extractfile(member)):
-            with (folder / Path(member.name).name).open("wb") as target:
-                shutil.copyfileobj(source, target, 1 << 24)
-
-
-def load_encoder(
-    folder: Path, resources: Resources, *, where: str, new_head: bool = False, **options: Any
-) -> "SequenceClassifier":
-    """The model of a folder, on the GPU of a job that has one; ``options`` are those of ``EncoderOptions``.
-
-    Raises:
-        MissingExtraError: torch or transformers is not installed.
-    """
-    try:
-        from tokenmill import encoders  # deferred: it needs torch
-    except ModuleNotFoundError as error:
-        raise MissingExtraError.of(str(error.name), "encoders", "encoder classifiers") from error
-    if resources.gpus:
-        encoders.require_given_gpu(where)
-    device = "auto" if resources.gpus else "cpu"
-    chosen = encoders.EncoderOptions(device=device, num_threads=resources.cpus, **options)
-    return encoders.SequenceClassifier(folder, chosen, where=where, new_head=new_head)

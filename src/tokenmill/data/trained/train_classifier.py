@@ -16,11 +16,11 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.config.values import check_range
+from tokenmill.data.classifiers import fasttext_training as training
+from tokenmill.data.classifiers.fasttext_model import FastTextModel
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.trained import fasttext_training as training
-from tokenmill.data.trained.fasttext_model import FastTextModel
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

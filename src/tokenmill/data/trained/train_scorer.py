@@ -23,23 +23,23 @@ from tokenmill.config.values import check_range
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.classifiers.fasttext_model import FastTextModel, load_text_model
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.classifier import ClassifierConfig
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
-from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
-from tokenmill.data.text.plain import plain_of
-from tokenmill.data.trained import encoder_files, train_classifier
-from tokenmill.data.trained.agreement import report_agreement
-from tokenmill.data.trained.fasttext_model import FastTextModel, load_text_model
-from tokenmill.data.trained.model_languages import (
+from tokenmill.data.filters.model_languages import (
     LanguageCheck,
     language_code,
     languages_in,
     languages_of_card,
     model_card,
 )
+from tokenmill.data.filters.sample import draw
+from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.text.plain import plain_of
+from tokenmill.data.trained import encoder_files, train_classifier
+from tokenmill.data.trained.agreement import report_agreement
 from tokenmill.data.trained.ratings import parse_rating
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError

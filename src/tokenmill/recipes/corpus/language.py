@@ -18,13 +18,13 @@ from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place
 from tokenmill.data import fineweb2
+from tokenmill.data.classifiers import language_id
+from tokenmill.data.classifiers.fasttext_model import read_labels
+from tokenmill.data.filters.by_language import QUALITY_FILTERS
 from tokenmill.data.filters.fineweb2_languages import rules_of
 from tokenmill.data.filters.language import LanguageConfig
-from tokenmill.data.multilingual.by_language import QUALITY_FILTERS
 from tokenmill.data.multilingual.crawl_shares import estimate_crawl_yield
 from tokenmill.data.multilingual.names import ENGLISH, NamedLanguage, find_language
-from tokenmill.data.trained import language_id
-from tokenmill.data.trained.fasttext_model import read_labels
 from tokenmill.data.words import languages as splitting
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.recipes.draft import RecipeDraft, paths_of

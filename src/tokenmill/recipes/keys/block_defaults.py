@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.data.consent.robots_txt import AI_CRAWLERS
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
 
 __all__: list[str] = []
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tokenmill import storage
-from tokenmill.data.removal.record import ShardCut, read_removals
+from tokenmill.data.removal_rules.record import ShardCut, read_removals
 from tokenmill.errors import IdentityError
 from tokenmill.run_folder.files.paths import find_run, has_manifest, is_job
 from tokenmill.run_folder.files.places import resolve_links

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.data.removal.record import ShardCut
+from tokenmill.data.removal_rules.record import ShardCut
 from tokenmill.errors import FormatError
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.samples.cuts import find_cuts

@@ -7,13 +7,13 @@ from html import escape
 
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
+from tokenmill.data.extraction.office.cells import read_sparse_sheets
 from tokenmill.data.extraction.office.markup import write_html
 from tokenmill.data.extraction.office.package import check_package
 from tokenmill.data.extraction.office.prepare import prepare_package, prepare_rtf
 from tokenmill.data.extraction.office.text_boxes import write_text_boxes
-from tokenmill.data.formats.encodings import decode_html
-from tokenmill.data.formats.html import is_html
-from tokenmill.data.formats.xlsx import read_sparse_sheets
+from tokenmill.data.text.encodings import decode_html
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.native import optional
 
 __all__: list[str] = []

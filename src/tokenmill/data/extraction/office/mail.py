@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.documents import convert_document
-from tokenmill.data.formats.encodings import decode_html
+from tokenmill.data.text.encodings import decode_html
 from tokenmill.native import optional
 
 __all__: list[str] = []

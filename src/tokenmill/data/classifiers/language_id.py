@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
-from tokenmill.data.trained.package_index import Archive, obtain_archive
+from tokenmill.data.classifiers.package_index import Archive, obtain_archive
 from tokenmill.errors import InputError, StorageError
 
 __all__ = ["cache_path", "obtain"]

@@ -3,10 +3,10 @@
 import io
 import tokenize
 
-from tokenmill.data.code.licence_scope import find_file_licence
-from tokenmill.data.code.notebooks import convert_notebook
-from tokenmill.data.code.origin import detect_language, is_generated, is_vendored
 from tokenmill.data.document import Document
+from tokenmill.data.source_files.licence_scope import find_file_licence
+from tokenmill.data.source_files.notebooks import convert_notebook
+from tokenmill.data.source_files.origin import detect_language, is_generated, is_vendored
 from tokenmill.storage import find_byte_order_mark
 
 __all__: list[str] = []

@@ -3,7 +3,7 @@
 import posixpath
 from collections.abc import Mapping
 
-from tokenmill.data.code.licences import (
+from tokenmill.data.source_files.licences import (
     MAX_LICENCE_CHARACTERS,
     MAX_POINTER_CHARACTERS,
     UNKNOWN,

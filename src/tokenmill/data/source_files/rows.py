@@ -4,15 +4,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, BinaryIO
 
-from tokenmill.data.code.files import describe_file
-from tokenmill.data.code.licences import join_licences
-from tokenmill.data.consent.stated_licences import read_licences
 from tokenmill.data.document import Document
 from tokenmill.data.filters.licence_names import ROW_AS_SOURCE
 from tokenmill.data.formats.columns import read_arrow, read_parquet
 from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.jsonl import read_jsonl
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.data.source_files.files import describe_file
+from tokenmill.data.source_files.licences import join_licences
+from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import InputError
 
 __all__: list[str] = []

@@ -5,8 +5,8 @@ import itertools
 from collections.abc import Iterator
 
 from tokenmill.data.document import Document
-from tokenmill.data.removal.record import read_removals
-from tokenmill.data.removal.rules import Rules
+from tokenmill.data.removal_rules.record import read_removals
+from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.removals import ENTRY_LISTS
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tokenmill.data.trained.fasttext_kernel import Doubles, Floats, Ints
+from tokenmill.data.classifiers.fasttext_kernel import Doubles, Floats, Ints
 from tokenmill.native import compiled, compiled_lean
 
 __all__: list[str] = []

@@ -10,16 +10,21 @@ from collections.abc import Iterator
 from typing import BinaryIO
 
 from tokenmill import storage
-from tokenmill.data.code.files import decode_file, describe_file
-from tokenmill.data.code.licence_scope import FolderLicences, bears_on_licence, find_deciding_file
-from tokenmill.data.code.licences import states_licence
-from tokenmill.data.code.origin import LinguistAttributes
-from tokenmill.data.code.rows import read_rows
-from tokenmill.data.code.sources import Repository, RepositoryFile, UnreadableRepositoryError, printable
-from tokenmill.data.code.spool import Spool, temporary_file
-from tokenmill.data.code.wheels import find_licence_files
 from tokenmill.data.document import Document
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.data.source_files.files import decode_file, describe_file
+from tokenmill.data.source_files.licence_scope import FolderLicences, bears_on_licence, find_deciding_file
+from tokenmill.data.source_files.licences import states_licence
+from tokenmill.data.source_files.origin import LinguistAttributes
+from tokenmill.data.source_files.rows import read_rows
+from tokenmill.data.source_files.sources import (
+    Repository,
+    RepositoryFile,
+    UnreadableRepositoryError,
+    printable,
+)
+from tokenmill.data.source_files.spool import Spool, temporary_file
+from tokenmill.data.source_files.wheels import find_licence_files
 from tokenmill.errors import InputError
 from tokenmill.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
 from tokenmill.storage import paths

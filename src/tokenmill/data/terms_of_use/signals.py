@@ -11,9 +11,9 @@ from itertools import product
 from typing import Any, Literal
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.data.consent.licences import absolute_url, read_licence
-from tokenmill.data.consent.robots_txt import CRAWLERS_BY_VERSION, Version
-from tokenmill.data.consent.tags import Tag, find_tags
+from tokenmill.data.terms_of_use.licences import absolute_url, read_licence
+from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION, Version
+from tokenmill.data.terms_of_use.tags import Tag, find_tags
 
 __all__ = ["DIRECTIVES", "Signal", "read_signals"]
 

@@ -19,7 +19,7 @@ from typing import Any, BinaryIO
 
 import zstandard
 
-from tokenmill.data.code.sizes import check_member_size, read_blob_size
+from tokenmill.data.source_files.sizes import check_member_size, read_blob_size
 from tokenmill.listing.repositories import is_checkout, list_git_errors
 from tokenmill.native import optional
 

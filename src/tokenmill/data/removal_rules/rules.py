@@ -18,10 +18,10 @@ from collections.abc import Iterable, Iterator, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.list_entries import list_domains, list_pages, split_url
-from tokenmill.data.selection.copies import original_id
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError
 

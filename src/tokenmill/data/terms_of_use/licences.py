@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import urljoin
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.data.consent.tags import Tag
+from tokenmill.data.terms_of_use.tags import Tag
 
 __all__ = ["FAMILIES", "OTHER", "absolute_url", "family_of", "identify_licence", "read_licence"]
 

@@ -11,8 +11,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.data.code.licences import COPYLEFT_NAME, classify, name_family
 from tokenmill.data.filters.licence_names import PERMISSIVE
+from tokenmill.data.source_files.licences import COPYLEFT_NAME, classify, name_family
 
 __all__: list[str] = []
 

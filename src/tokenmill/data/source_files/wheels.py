@@ -4,8 +4,8 @@ import posixpath
 import re
 from collections.abc import Iterable
 
-from tokenmill.data.code.licences import states_licence
-from tokenmill.data.code.origin import is_vendored
+from tokenmill.data.source_files.licences import states_licence
+from tokenmill.data.source_files.origin import is_vendored
 
 __all__: list[str] = []
 

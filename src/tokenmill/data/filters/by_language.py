@@ -10,7 +10,7 @@ from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig
 from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualityConfig
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig
-from tokenmill.data.trained.model_languages import language_code
+from tokenmill.data.filters.model_languages import language_code
 
 __all__: list[str] = []
 

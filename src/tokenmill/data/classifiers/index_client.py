@@ -23,7 +23,7 @@ from urllib.error import HTTPError
 from urllib.parse import unquote, urldefrag, urljoin, urlsplit
 
 from tokenmill.base.environment import variable
-from tokenmill.data.trained.index_settings import IndexSettings
+from tokenmill.data.classifiers.index_settings import IndexSettings
 from tokenmill.storage.retries import Backoff
 
 __all__: list[str] = []

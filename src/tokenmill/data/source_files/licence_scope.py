@@ -13,9 +13,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.data.code import licence_version1, licences
-from tokenmill.data.code.headers import find_legal_comments
-from tokenmill.data.code.licence_terms import (
+from tokenmill.data.filters.code_origin import is_allowed
+from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT, find_id
+from tokenmill.data.source_files import licence_version1, licences
+from tokenmill.data.source_files.headers import find_legal_comments
+from tokenmill.data.source_files.licence_terms import (
     find_doubt_in_header,
     find_doubt_in_licence,
     list_licences,
@@ -23,9 +25,7 @@ from tokenmill.data.code.licence_terms import (
     offers_choice,
     only_refers,
 )
-from tokenmill.data.code.licences import RESTRICTED, UNKNOWN, FolderTerms, add_unnamed, join_licences
-from tokenmill.data.filters.code_origin import is_allowed
-from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT, find_id
+from tokenmill.data.source_files.licences import RESTRICTED, UNKNOWN, FolderTerms, add_unnamed, join_licences
 
 __all__: list[str] = []
 

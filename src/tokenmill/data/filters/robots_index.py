@@ -19,8 +19,8 @@ import numpy as np
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.consent.robots_txt import AI_CRAWLERS, PATH, Group, find_disallowed, split_url
 from tokenmill.data.document import ByteSink
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, PATH, Group, find_disallowed, split_url
 from tokenmill.data.url_lists import name_hash
 from tokenmill.errors import FormatError
 from tokenmill.native import optional

@@ -46,7 +46,9 @@ def find_tags(page: bytes) -> Iterator[Tag]:
 
 
 def _find_candidates(page: bytes) -> list[re.Match[bytes]]:
-    from tokenmill.data.consent.places import find_places  # deferred: readers of other files need no Numba
+    from tokenmill.data.terms_of_use.places import (
+        find_places,  # deferred: readers of other files need no Numba
+    )
 
     places = find_places(np.frombuffer(page, np.uint8))
     words = [place for place in places if page[place] != ord("<")]

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.data.classifiers import fasttext_kernel as kernel
+from tokenmill.data.classifiers.fasttext_model import LABEL_PREFIX
 from tokenmill.data.document import ByteSink
-from tokenmill.data.trained import fasttext_kernel as kernel
-from tokenmill.data.trained.fasttext_model import LABEL_PREFIX
 from tokenmill.native import compiled
 from tokenmill.native.arrays import copy_into
 

@@ -23,9 +23,9 @@ import numpy.typing as npt
 
 from tokenmill import storage
 from tokenmill.config.values import Place, nearest
+from tokenmill.data.classifiers import fasttext_kernel as kernel
+from tokenmill.data.classifiers import fasttext_output as output
 from tokenmill.data.text.mapped import map_file
-from tokenmill.data.trained import fasttext_kernel as kernel
-from tokenmill.data.trained import fasttext_output as output
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.native import optional
 

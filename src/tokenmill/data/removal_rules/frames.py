@@ -27,7 +27,7 @@ from tokenmill.data.document import (
     read_frames,
     read_lines,
 )
-from tokenmill.data.removal.later_jobs import read_run_rules
+from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.removals import JOB_SUBFOLDER
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variables
-from tokenmill.data.trained.index_settings import IndexSettings, read_index_settings
+from tokenmill.data.classifiers.index_settings import IndexSettings, read_index_settings
 from tokenmill.errors import InputError, StorageError, TokenmillError
 
 __all__: list[str] = []
@@ -49,7 +49,7 @@ def download(archive: Archive, folder: Path, environment: Mapping[str, str] | No
     Raises:
         InputError: no network, no such file, or a wrong checksum.
     """
-    from tokenmill.data.trained import index_client  # deferred: every data job would import HTTP and TLS
+    from tokenmill.data.classifiers import index_client  # deferred: every data job would import HTTP and TLS
 
     if environment is None:
         environment = variables()

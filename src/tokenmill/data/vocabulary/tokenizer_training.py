@@ -8,9 +8,9 @@ from typing import Literal
 from tokenmill import storage
 from tokenmill.config.values import added, check_range
 from tokenmill.data.readers import Account, ReaderConfig
-from tokenmill.data.tokenizer_report import add_to_report
-from tokenmill.data.trained.bpe import train_tokenizer
-from tokenmill.data.trained.text_sample import TextSample
+from tokenmill.data.vocabulary.bpe import train_tokenizer
+from tokenmill.data.vocabulary.text_sample import TextSample
+from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.workload import Workload
