@@ -62,7 +62,9 @@ def test_every_command_of_the_source_has_a_safe_path():
             spawning.add(name)
     start_a_shell = {"mapping/command_context.py", "mapping/shell_process.py"}
     # The second repeats the user's own command line.
-    assert unsafe - start_a_shell == {"base/child_python.py", "base/environment.py"}, "use child_python.python_command"
+    assert unsafe - start_a_shell == {"base/child_python.py", "base/environment.py"}, (
+        "use child_python.python_command"
+    )
     assert not spawning, "use main_module.start_process"
 
 

@@ -27,7 +27,7 @@ from tokenmill.training import compute_settings, recompute
 from tokenmill.training.optimization import clipping, parameter_update
 from tokenmill.training.tracking import clients
 
-PACKAGE = Path(internals.__file__).parent
+PACKAGE = Path(internals.__file__).parents[1]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from simulated_macos import find_missing_names
 
 from tokenmill.base import system
 
-SOURCE = Path(system.__file__).parent
+SOURCE = Path(system.__file__).parents[1]
 MAY_ASSUME_LINUX = {
     "base/system.py",
     "alignment/reinforcement/vllm_sampler.py",  # it only compares a path with /dev/shm

@@ -239,3 +239,12 @@ class NoTracker:
 
     def close(self) -> None:
         """Do nothing."""
+
+
+def finite(value: float) -> float | None:
+    """Return the number if it is finite, else None, since JSON has neither NaN nor infinity.
+
+    >>> finite(1.5), finite(float("nan"))
+    (1.5, None)
+    """
+    return value if math.isfinite(value) else None

@@ -12,7 +12,7 @@ from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.loading import describe_conflicts
-from tokenmill.training.mixing.sources import with_folders
+from tokenmill.training.samples.sources import with_folders
 
 NAME = "smollm3-whole"
 LAPTOP = TypedFlag("laptop")

@@ -78,11 +78,11 @@ BREACHES = {
     ),
     "cycle": (
         {
-            "data/a.py": "import tokenmill.data.b\n",
-            "data/b.py": "from tokenmill.data.c import x\n",
-            "data/c.py": "from tokenmill.data import a\n",
+            "models/a.py": "import tokenmill.models.b\n",
+            "models/b.py": "from tokenmill.models.c import x\n",
+            "models/c.py": "from tokenmill.models import a\n",
         },
-        "data/a.py:1: cycle",
+        "models/a.py:1: cycle",
     ),
     "folders, with no cycle of modules": (
         {
@@ -126,7 +126,7 @@ def test_a_breach_is_found(tmp_path: Path, name: str) -> None:
     files, expected = BREACHES[name]
     code, found, rows = check(tmp_path, files)
     assert expected in found
-    assert {line.rpartition(" ")[2] for line in found} - {"deferred"} <= {expected.rpartition(" ")[2]}
+    assert {line.rpartition(" ")[2] for line in found} == {expected.rpartition(" ")[2]}
     assert code == 1
     assert not all(row["ok"] for row in rows.values())
 

@@ -6,7 +6,7 @@ import torch
 from tokenmill.base import system
 from tokenmill.base.environment import ALLOCATOR_VARIABLES
 from tokenmill.kernels.checking.fast_paths import job_scope
-from tokenmill.training.compute_settings import allow_varying_sizes
+from tokenmill.training.torch_setup import allow_varying_sizes
 
 
 @pytest.mark.parametrize("obstacle", ["", "plain", "rocm", "wsl", *ALLOCATOR_VARIABLES])

@@ -17,8 +17,7 @@ from tokenmill.models.huggingface.families import family_of
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.training.bigram_init import Bigrams, fit_bigrams
 from tokenmill.training.parallel_config import ParallelConfig
-from tokenmill.training.training_data import TrainingData
-from tokenmill.training.training_loop import open_pieces
+from tokenmill.training.training_data import TrainingData, open_pieces
 
 ZERO = replace(MODEL, init="zero_outputs", tied_embeddings=False, qk_norm="head")
 

@@ -9,8 +9,9 @@ from tools.lib.ranks import COMPILE_SECONDS, pool, succeeded
 
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.training.compute_settings import check_compiler, compute_settings
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.parallel_config import ParallelConfig
+from tokenmill.training.torch_setup import check_compiler
 
 CPU = torch.device("cpu")
 

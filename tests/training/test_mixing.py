@@ -16,7 +16,7 @@ from tokenmill.evaluation.analysis import mixtures
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.training.mixing import design, fit, swarm
 from tokenmill.training.mixing.regression import MixingLaw, fit_mixing_law, propose_weights, sample_weights
-from tokenmill.training.mixing.weights import weighted
+from tokenmill.training.mixture_weights import weighted
 from tokenmill.training.trainer_config import TrainerConfig
 
 LAWS = {

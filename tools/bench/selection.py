@@ -68,7 +68,7 @@ from tokenmill.data.readers import read_documents
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.scaling.rules import TrainingBudget, size_values, training_for, with_tokens
+from tokenmill.training.planning.scaling_rules import TrainingBudget, size_values, training_for, with_tokens
 
 SEEDS, VOCAB_SIZE, TARGET_TOKENS = (1, 2, 3), 4096, 30_000
 Losses = dict[str, dict[int, dict[str, float]]]

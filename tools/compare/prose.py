@@ -41,7 +41,7 @@ from tools.lib.tasks import new_task, port
 
 from tokenmill.data import tokenize
 from tokenmill.tokens.shards import TokenShard
-from tokenmill.training.scaling.rules import TrainingBudget, training_for, with_tokens
+from tokenmill.training.planning.scaling_rules import TrainingBudget, training_for, with_tokens
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.trial import run_trial
 

@@ -13,8 +13,10 @@ from tokenmill.errors import FormatError
 from tokenmill.html.units import counted
 from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
 from tokenmill.operations.curves.labels import METHOD_LABELS, TERM_PREFIX
-from tokenmill.training.monitoring.metrics import TimeLeft, finite, peak_memory_bytes
+from tokenmill.telemetry import finite
+from tokenmill.training.monitoring.metrics import peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
+from tokenmill.training.step_clock import TimeLeft
 from tokenmill.training.tracking.tracked_job import track_job
 
 __all__: list[str] = []

@@ -34,12 +34,13 @@ from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.resumed import open_resumed, read_own_state
 from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
-from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.gang import connect
 from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
 from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_memory
+from tokenmill.training.torch_setup import allow_varying_sizes
 
 __all__ = ["Session", "T", "open_session"]
 

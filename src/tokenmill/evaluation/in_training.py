@@ -39,10 +39,10 @@ from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.previous_run import continued_step
-from tokenmill.training.mixing.sources import folders_as_inputs, list_divided
 from tokenmill.training.option_effects import measurement
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.sizing import sized_unless_begun
+from tokenmill.training.samples.sources import folders_as_inputs, list_divided
 from tokenmill.training.trainer import build_folder_ports, check_with_folders, estimate_with_folders
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train

@@ -1,16 +1,21 @@
 """Training: token shards in, checkpoints out.
 
-    trainer            the entry; trainer_config has its options
-       ▼
-    training_loop ──►  training_state and checkpointing/, gang, training_data, first_step/, hook, monitoring/
-       ▼
-    learner       ──►  loader, streams, schedules/, then gradient reduction and optimization/
-       ▼
-    parallel_model     forward and backward passes, through parallel.pipeline_parallel
+Imports go down this list, never up.
 
-``planning`` predicts speed and memory; ``scaling`` finds the best training for a budget, and ``mixing`` the
-best data mixture, with short runs of ``trial``. The other entries are on_the_fly, sizing, sweep, and
-pretrained and average in checkpointing. ``samples`` leads from a step back to its documents.
+    continued, on_the_fly, trainer   the entries of pretraining
+    sweep, scaling/, mixing/         find the best learning rate, model size and data mixture
+    training_loop, training_state    the loop of one rank, and the state that it saves
+    first_step/, monitoring/, hook   checks of the arithmetic, metrics and logs, evaluation during training
+    planning/                        predicts speed and memory, and sizes a model
+    trial, training_data             a short run that keeps nothing; the opened token shards
+    learner                          one optimizer step
+    checkpointing/                   saves, restores, imports, exports and averages checkpoints
+    trainer_config, shared_options   the options
+    samples/                         leads from a step back to its documents
+    optimization/, custom/           the update of the weights; users' losses and callbacks
+    parallel_model                   forward and backward passes, through parallel.pipeline_parallel
+    loader, streams, schedules/      batches and learning rates as pure functions of the step
+    gang, tracking/                  the rendezvous of the ranks; TensorBoard, W&B and other trackers
 
 >>> from tokenmill.training.schedules.lr import LearningRateSchedule, learning_rate
 >>> schedule = LearningRateSchedule(shape="cosine", peak=1e-3, warmup_tokens=100, total_tokens=1000)

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -47,14 +47,20 @@ from tokenmill.parallel.schedule import PipelineSchedule, forward_only
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
 from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
-from tokenmill.training.compute_settings import allow_varying_sizes, check_compiler, skip_triton_hash
-from tokenmill.training.custom.losses import Objective
 from tokenmill.training.document_masks import attend_within_documents
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner, only_for
+from tokenmill.training.torch_setup import allow_varying_sizes, check_compiler, skip_triton_hash
 
 __all__ = ["ParallelModel"]
+
+
+class LossFunction(Protocol):
+    """A replacement of the plain cross-entropy, such as the ``Objective`` of ``custom.losses``."""
+
+    def __call__(self, chunk: Transformer, hidden: Tensor, batch: Batch, *, z_loss: float) -> Tensor:
+        """Return the summed loss of a microbatch."""
 
 
 class ParallelModel:
@@ -342,7 +348,7 @@ class ParallelModel:
         num_valid: int,
         *,
         z_loss: float = 0.0,
-        objective: Objective | None = None,
+        objective: LossFunction | None = None,
     ) -> Tensor:
         """Run the forward and backward passes of a step. The caller must finish reducing ``buckets``.
 
@@ -497,7 +503,7 @@ class _ChunkForward:
         num_valid: int,
         *,
         z_loss: float = 0.0,
-        objective: Objective | None = None,
+        objective: LossFunction | None = None,
     ) -> None:
         self._model, self._chunk, self._batches, self._num_valid = model, chunk, batches, num_valid
         self._z_loss = z_loss

@@ -30,13 +30,13 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.training.checkpointing.previous_run import continued_step
-from tokenmill.training.mixing.sources import folders_as_inputs, list_divided, with_folders
-from tokenmill.training.mixing.weights import INPUT as WEIGHTS
-from tokenmill.training.mixing.weights import weighted
+from tokenmill.training.mixture_weights import INPUT as WEIGHTS
+from tokenmill.training.mixture_weights import weighted
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import INPUT as SIZE
 from tokenmill.training.planning.sizing import sized
+from tokenmill.training.samples.sources import folders_as_inputs, list_divided, with_folders
 from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT, TrainerConfig
 
 __all__ = ["ports_of_training", "run"]

@@ -15,7 +15,7 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.storage.names import FileRange
 from tokenmill.tokens.block_packing import is_large
 from tokenmill.tokens.ranges import NUM_READERS
-from tokenmill.tokens.shards import TokenSource, check_tokenizer, read_footers
+from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards, read_footers
 from tokenmill.training.bigram_init import Bigrams, load_bigrams
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.start_model import find_start_model
@@ -263,3 +263,10 @@ def _check_inputs(config: TrainerConfig, task: Task) -> None:
                 got=f"inputs with files: {', '.join(present) or 'none'}",
                 fix='name an input that has files: --set "jobs.JOB.config.mixture={NAME: 1}"',
             )
+
+
+def open_pieces(
+    name: str, pieces: Sequence[Piece], *, footers: Mapping[str, FileRange] | None = None
+) -> list[TokenShard]:
+    """Open the token shards of an input; ``footers`` is as for ``open_shards``."""
+    return open_shards([piece.url for piece in pieces], footers=footers)

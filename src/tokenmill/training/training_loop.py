@@ -22,13 +22,11 @@ from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
-from tokenmill.storage.names import FileRange
 from tokenmill.telemetry import NoTracker, Tracker
-from tokenmill.tokens.shards import TokenShard, TokenSource, open_shards
-from tokenmill.training.checkpointing.weight_outputs import publish_ema
+from tokenmill.tokens.shards import TokenSource
+from tokenmill.training.callback_calls import CallbackCalls
 from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks
-from tokenmill.training.custom.calls import CallbackCalls
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
@@ -37,7 +35,6 @@ from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.monitoring.heldout import (
     heldout_note,
 )
-from tokenmill.training.monitoring.metrics import TimeLeft
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
 from tokenmill.training.monitoring.step_log import StepLog
@@ -46,10 +43,18 @@ from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
 from tokenmill.training.samples.epochs import report_epochs
+from tokenmill.training.step_clock import TimeLeft
 from tokenmill.training.tracking.tracked_job import track_job
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.training.training_data import TrainingData, gather_footers, open_data, shared_shards
+from tokenmill.training.training_data import (
+    TrainingData,
+    gather_footers,
+    open_data,
+    open_pieces,
+    shared_shards,
+)
 from tokenmill.training.training_state import TrainingState
+from tokenmill.training.weight_outputs import publish_ema
 
 __all__ = ["Opener", "train"]
 
@@ -94,13 +99,6 @@ def train(
             config, choice = choose_options(config, task, world, data.identity(config))
             with guarding_memory(task, device, choice):
                 _TrainingLoop(config, task, world, data, tracker or NoTracker(), hook).run()
-
-
-def open_pieces(
-    name: str, pieces: Sequence[Piece], *, footers: Mapping[str, FileRange] | None = None
-) -> list[TokenShard]:
-    """Open the token shards of an input; ``footers`` is as for ``open_shards``."""
-    return open_shards([piece.url for piece in pieces], footers=footers)
 
 
 class _TrainingLoop:

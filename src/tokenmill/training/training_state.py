@@ -38,7 +38,6 @@ from tokenmill.training.checkpointing.resumed import inherit_records, open_resum
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
-from tokenmill.training.checkpointing.weight_outputs import write_initial
 from tokenmill.training.custom.callbacks import Callbacks
 from tokenmill.training.learner import Learner
 from tokenmill.training.monitoring.heldout import (
@@ -52,6 +51,7 @@ from tokenmill.training.samples.positions import ORDER_OPTIONS
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
+from tokenmill.training.weight_outputs import write_initial
 
 __all__: list[str] = []
 

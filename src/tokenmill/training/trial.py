@@ -17,8 +17,7 @@ from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Stream
 from tokenmill.training.trainer_config import TrainerConfig
-from tokenmill.training.training_data import TrainingData
-from tokenmill.training.training_loop import open_pieces
+from tokenmill.training.training_data import TrainingData, open_pieces
 
 __all__ = ["Trial", "measure_speed", "run_trial"]
 

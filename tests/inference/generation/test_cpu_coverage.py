@@ -23,7 +23,7 @@ from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import PRESETS
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.scaling.rules import _WIDTHS, _model_of_width
+from tokenmill.training.planning.scaling_rules import _WIDTHS, _model_of_width
 
 VOCAB_SIZE = 61
 NATIVE = [

@@ -22,8 +22,8 @@ from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.planning.memory import memory_of
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer import ports_of_training
-from tokenmill.training.training_data import open_data
-from tokenmill.training.training_loop import open_pieces, train
+from tokenmill.training.training_data import open_data, open_pieces
+from tokenmill.training.training_loop import train
 
 FREE = {"optimizer": {"kind": "schedulefree.AdamWScheduleFree"}}
 ALL = FREE | {

@@ -4,13 +4,13 @@ import torch
 
 from tokenmill.telemetry import Report
 from tokenmill.training.monitoring.metrics import (
-    TimeLeft,
     add_to_report,
     format_log_line,
     model_flops_utilization,
     peak_flops,
     peak_memory_bytes,
 )
+from tokenmill.training.step_clock import TimeLeft
 
 RECORD = {
     "step": 3,

@@ -12,7 +12,7 @@ from tools.lib.program import Row, new_row
 
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
-from tokenmill.training.scaling.rules import Factors, TrainingBudget, training_for, with_tokens
+from tokenmill.training.planning.scaling_rules import Factors, TrainingBudget, training_for, with_tokens
 from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.trial import run_trial

@@ -32,13 +32,14 @@ from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
-from tokenmill.training.compute_settings import allow_varying_sizes, compute_settings
+from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.learner import build_learner
 from tokenmill.training.loader import Loader
 from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.planning.job_start import gather_gpu_limits
+from tokenmill.training.torch_setup import allow_varying_sizes
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__: list[str] = []

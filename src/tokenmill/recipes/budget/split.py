@@ -13,9 +13,9 @@ from tokenmill.config import values
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.text import TextAmount, rounded
 from tokenmill.tokens.usual_sizes import BUDGET_BYTES_PER_TOKEN
+from tokenmill.training.planning.scaling_rules import seq_len_for, vocab_size_for
 from tokenmill.training.planning.size_choice import ExpectedTraining, expected_training, guess_flops
 from tokenmill.training.planning.sizing_config import SizingConfig
-from tokenmill.training.scaling.rules import seq_len_for, vocab_size_for
 
 __all__ = ["StageSizes", "split_budget"]
 

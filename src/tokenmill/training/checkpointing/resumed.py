@@ -12,14 +12,14 @@ from typing import Any
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import has_index, read_metrics
 from tokenmill.checkpoint.tensor_files import Checkpoint, State
-from tokenmill.errors import FormatError, InputError, StorageError
+from tokenmill.errors import FormatError, InputError, StorageError, TokenmillError
+from tokenmill.operations.curves.curve_files import copy_curve_files
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.checkpointing.branch import refuse_weights_alone
-from tokenmill.training.monitoring.status import inherit_curves
 from tokenmill.training.samples.cuts import refuse_changed_data
 
 __all__: list[str] = []
@@ -75,3 +75,11 @@ def inherit_records(task: Task, checkpoint_url: str, step: int) -> list[dict[str
         return []
     inherit_curves(task, writer.url)
     return read_metrics(writer.at("progress"), last_step=step)
+
+
+def inherit_curves(task: Task, job_url: str) -> None:
+    """Take over the curves of the job that a training continues; a failure is only logged."""
+    try:
+        copy_curve_files(job_url, task.job_url)
+    except (TokenmillError, OSError) as error:
+        task.log.warning("of the earlier training the curves have only the logged steps: %s", error)

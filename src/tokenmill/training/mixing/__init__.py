@@ -1,10 +1,10 @@
 """Data mixture weights by regression over small trainings (the recipe ``mixture``).
 
     design ──► swarm ──► fit ──► swarm again: fitted, natural and equal shares, with several seeds
-                          └────► weights: the input of a training
+                          └────► mixture_weights: the input of a training
 
-``regression`` has the mathematics, ``sources`` finds the sources within an input, and ``answers`` makes
-targets of benchmarks. No module here imports torch before a training runs.
+``regression`` has the mathematics, and ``answers`` makes targets of benchmarks. No module here imports torch
+before a training runs.
 """
 
 __all__: list[str] = []

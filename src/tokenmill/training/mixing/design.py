@@ -21,8 +21,8 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import check_tokenizer, open_shards
 from tokenmill.training.mixing.answers import read_answers
 from tokenmill.training.mixing.regression import Floats, sample_weights
-from tokenmill.training.mixing.sources import by_folder
-from tokenmill.training.scaling.rules import TrainingBudget, size_values, training_for, with_tokens
+from tokenmill.training.planning.scaling_rules import TrainingBudget, size_values, training_for, with_tokens
+from tokenmill.training.samples.sources import by_folder
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["DEFAULT_UNIT", "SwarmDesignConfig", "min_runs", "named_weights", "run"]

@@ -13,7 +13,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.answers import AnswerWindows, read_answers
 from tokenmill.training.mixing.design import DEFAULT_UNIT
-from tokenmill.training.mixing.sources import folders_as_inputs
+from tokenmill.training.samples.sources import folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["SwarmConfig", "run"]

@@ -1,9 +1,6 @@
 """Throughput, memory and MFU of a training. Unknown values are reported as unknown, never guessed."""
 
-import math
-import time
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
@@ -15,15 +12,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.calibration import describe_gpu
 
-__all__ = [
-    "StepClock",
-    "TimeLeft",
-    "finite",
-    "format_log_line",
-    "model_flops_utilization",
-    "peak_flops",
-    "peak_memory_bytes",
-]
+__all__ = ["format_log_line", "model_flops_utilization", "peak_flops", "peak_memory_bytes"]
 
 PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     {
@@ -39,9 +28,6 @@ PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     }
 )
 """(device name, dtype) -> floating point operations per second, for a run with no description of its GPUs."""
-_WINDOW_SECONDS = 60.0
-_MIN_POINTS = 4
-"""Steps needed before the remaining time is estimated."""
 
 
 def peak_flops(device: torch.device, dtype: torch.dtype, hardware: Hardware | None = None) -> float | None:
@@ -85,44 +71,6 @@ def peak_memory_bytes(device: torch.device) -> int:
     return system.max_rss_bytes()
 
 
-class StepClock:
-    """Host-side ``seconds`` per phase of a step; the GPU is not synchronised."""
-
-    def __init__(self) -> None:
-        self.seconds: dict[str, float] = {}
-        self._last = time.monotonic()
-
-    def mark(self, part: str) -> None:
-        """Attribute the time since the last mark to this phase."""
-        now = time.monotonic()
-        self.seconds[part] = self.seconds.get(part, 0.0) + now - self._last
-        self._last = now
-
-
-class TimeLeft:
-    """Remaining time of a training, from about the last minute of a monotonic ``clock``.
-
-    The first step of an attempt is excluded, because it compiles and warms up.
-    """
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._points: deque[tuple[float, int]] = deque()
-
-    def after_step(self, consumed_tokens: int, all_tokens: int) -> float | None:
-        """Return the seconds until ``all_tokens`` are consumed; None while there are too few steps."""
-        now = self._clock()
-        if self._points and consumed_tokens <= self._points[-1][1]:  # rolled back
-            self._points.clear()
-        self._points.append((now, consumed_tokens))
-        while len(self._points) > _MIN_POINTS and now - self._points[0][0] > _WINDOW_SECONDS:
-            self._points.popleft()
-        if len(self._points) < _MIN_POINTS:
-            return None
-        then, before = self._points[0]
-        return (all_tokens - consumed_tokens) * (now - then) / (consumed_tokens - before)
-
-
 def format_log_line(record: Mapping[str, Any], num_steps: int) -> str:
     """Format a metrics record as a log line."""
     return (
@@ -146,12 +94,3 @@ def _format(value: float | str | None, form: str) -> str:
     if value is None:
         return "unknown"
     return value if isinstance(value, str) else format(value, form)
-
-
-def finite(value: float) -> float | None:
-    """Return the number if it is finite, else None, since JSON has neither NaN nor infinity.
-
-    >>> finite(1.5), finite(float("nan"))
-    (1.5, None)
-    """
-    return value if math.isfinite(value) else None

@@ -3,9 +3,9 @@
 from typing import Any
 
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.telemetry import finite
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.causality import check_causality
-from tokenmill.training.monitoring.metrics import finite
 from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig
 from tokenmill.training.training_data import TrainingData
 

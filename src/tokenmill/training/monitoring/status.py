@@ -11,27 +11,18 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.checkpoint.index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
-from tokenmill.operations.curves.curve_files import CurveWriter, RowKind, copy_curve_files
+from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
 from tokenmill.run_folder.files.training_status import (
     TrainingStatus,
     read_training_statuses,
     write_training_status,
 )
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import STATUS_SECONDS, Throttle
-from tokenmill.training.monitoring.metrics import finite
+from tokenmill.telemetry import STATUS_SECONDS, Throttle, finite
 
 __all__ = ["StatusWriter"]
 
 _SPEED_STEPS = 20
-
-
-def inherit_curves(task: Task, job_url: str) -> None:
-    """Take over the curves of the job that a training continues; a failure is only logged."""
-    try:
-        copy_curve_files(job_url, task.job_url)
-    except (TokenmillError, OSError) as error:
-        task.log.warning("of the earlier training the curves have only the logged steps: %s", error)
 
 
 class StatusWriter:

@@ -11,7 +11,7 @@ from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate
 from tokenmill.tokens.origins import shards_at
-from tokenmill.training.mixing.weights import INPUT as WEIGHTS_INPUT
+from tokenmill.training.mixture_weights import INPUT as WEIGHTS_INPUT
 from tokenmill.training.planning.text_size import estimate_tokens
 from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.samples.source_use import (

@@ -39,9 +39,9 @@ from tokenmill.training.planning.layout_search import (
 )
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, worst
 from tokenmill.training.planning.refusal import layout_refusal
+from tokenmill.training.planning.scaling_rules import size_values
 from tokenmill.training.planning.spec import MEASURED, TrainingConfig, TrainingSpec, resolve_spec
 from tokenmill.training.planning.speed import link_bandwidth, speed_of, strides
-from tokenmill.training.scaling.rules import size_values
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["estimate_training"]

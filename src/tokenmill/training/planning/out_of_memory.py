@@ -20,9 +20,9 @@ from tokenmill.executors.gangs.ending import translating_errors
 from tokenmill.kernels.checking.failed_passes import find_memory_error
 from tokenmill.parallel.devices import capped_allocator
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.training.compute_settings import allow_varying_sizes
 from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.job_start import GpuLimits, locate_budget
+from tokenmill.training.torch_setup import allow_varying_sizes
 
 __all__: list[str] = []
 

@@ -14,9 +14,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
 from tokenmill.training.planning.layout_search import propose
-from tokenmill.training.planning.sizing_config import SizingConfig
-from tokenmill.training.planning.spec import build_spec
-from tokenmill.training.scaling.rules import (
+from tokenmill.training.planning.scaling_rules import (
     MIN_STEPS,
     Factors,
     TrainingBudget,
@@ -25,6 +23,8 @@ from tokenmill.training.scaling.rules import (
     training_for,
     with_tokens,
 )
+from tokenmill.training.planning.sizing_config import SizingConfig
+from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = [

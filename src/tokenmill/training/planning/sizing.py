@@ -23,6 +23,7 @@ from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, ports, role
 from tokenmill.tokens.origins import shards_at
+from tokenmill.training.planning.scaling_rules import vocab_size_for
 from tokenmill.training.planning.size_choice import (
     ExpectedTraining,
     choose,
@@ -31,7 +32,6 @@ from tokenmill.training.planning.size_choice import (
     stored_size,
 )
 from tokenmill.training.planning.sizing_config import SizingConfig
-from tokenmill.training.scaling.rules import vocab_size_for
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_FIELDS, SIZED_SECTIONS, TrainerConfig
 
 __all__ = [

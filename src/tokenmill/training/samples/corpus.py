@@ -22,11 +22,11 @@ from tokenmill.tokens.shards import (
     list_origin_tables,
     open_shards,
 )
-from tokenmill.training.mixing.sources import group_by_folder
 from tokenmill.training.samples.decoding import load_job_tokenizer
 from tokenmill.training.samples.former import as_read_at, find_in_present
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.positions import build_mixture
+from tokenmill.training.samples.sources import group_by_folder
 from tokenmill.training.streams import IN_BLOCKS, ShardSpan, build_stream
 
 __all__: list[str] = []

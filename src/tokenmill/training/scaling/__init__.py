@@ -1,7 +1,6 @@
-"""From a compute budget to a training, and back.
+"""Scaling laws from small training runs.
 
-    rules           budget ──► model, batch size, learning rates, steps
-    ladder ──► fit  small trainings around those rules ──► power laws, and a prediction for a budget
+    ladder ──► fit    runs around ``planning.scaling_rules`` ──► power laws, and a prediction for a budget
 
 No module here imports torch before a training runs.
 """

@@ -15,10 +15,10 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.training.planning.scaling_rules import Factors, TrainingBudget, training_for
 from tokenmill.training.planning.size_choice import write_size
 from tokenmill.training.scaling.ladder import MIN_BUDGETS, sizes_of
 from tokenmill.training.scaling.laws import Law, fit_loss, fit_power, lowest_point
-from tokenmill.training.scaling.rules import Factors, TrainingBudget, training_for
 
 __all__ = ["LadderFitConfig", "run"]
 

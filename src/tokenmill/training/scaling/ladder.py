@@ -13,7 +13,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.scaling.rules import Factors, TrainingBudget, flops_of, training_for
+from tokenmill.training.planning.scaling_rules import Factors, TrainingBudget, flops_of, training_for
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["LadderConfig", "run", "sizes_of"]

@@ -10,7 +10,7 @@ from tokenmill.config.values import Place, build, check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import open_shards
-from tokenmill.training.mixing.sources import by_folder, folders_as_inputs
+from tokenmill.training.samples.sources import by_folder, folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
 
 __all__ = ["INPUT", "weighted"]

@@ -1,0 +1,49 @@
+"""The time that the phases of a step take, and the time that a training has left."""
+
+import time
+from collections import deque
+from collections.abc import Callable
+
+__all__: list[str] = []
+
+_WINDOW_SECONDS = 60.0
+_MIN_POINTS = 4
+"""Steps needed before the remaining time is estimated."""
+
+
+class StepClock:
+    """Host-side ``seconds`` per phase of a step; the GPU is not synchronised."""
+
+    def __init__(self) -> None:
+        self.seconds: dict[str, float] = {}
+        self._last = time.monotonic()
+
+    def mark(self, part: str) -> None:
+        """Attribute the time since the last mark to this phase."""
+        now = time.monotonic()
+        self.seconds[part] = self.seconds.get(part, 0.0) + now - self._last
+        self._last = now
+
+
+class TimeLeft:
+    """Remaining time of a training, from about the last minute of a monotonic ``clock``.
+
+    The first step of an attempt is excluded, because it compiles and warms up.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._points: deque[tuple[float, int]] = deque()
+
+    def after_step(self, consumed_tokens: int, all_tokens: int) -> float | None:
+        """Return the seconds until ``all_tokens`` are consumed; None while there are too few steps."""
+        now = self._clock()
+        if self._points and consumed_tokens <= self._points[-1][1]:  # rolled back
+            self._points.clear()
+        self._points.append((now, consumed_tokens))
+        while len(self._points) > _MIN_POINTS and now - self._points[0][0] > _WINDOW_SECONDS:
+            self._points.popleft()
+        if len(self._points) < _MIN_POINTS:
+            return None
+        then, before = self._points[0]
+        return (all_tokens - consumed_tokens) * (now - then) / (consumed_tokens - before)
