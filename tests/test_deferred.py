@@ -74,7 +74,7 @@ def test_a_pattern_can_be_pickled_before_and_after_its_use():
 
 @pytest.mark.not_quick
 def test_all_lazy_patterns_compile():
-    package = Path(deferred.__file__).parent
+    package = Path(deferred.__file__).parents[1]
     for path in package.rglob("*.py"):
         if "import lazy_pattern" in path.read_text("utf-8"):
             parts = path.relative_to(package.parent).with_suffix("").parts

@@ -58,7 +58,7 @@ def test_a_copied_package_does_not_ask_the_index_for_tokenmill(monkeypatch):
 
 
 def test_no_other_module_writes_such_a_command():
-    modules = Path(installer.__file__).parent.rglob("*.py")
+    modules = Path(installer.__file__).parents[1].rglob("*.py")
     assert [path for path in modules if b"pip install" in path.read_bytes().replace(b"``pip", b"")] == []
 
 

@@ -79,8 +79,8 @@ from tools.bench.learning.measurements import budget_of, in_time, ladder, ngrams
 from tools.bench.learning.texts import NAMES, shards_of
 from tools.lib.program import Row, format_row, machine, new_parser, report, work_folder
 
+from tokenmill.training.planning.scaling_rules import vocab_size_for
 from tokenmill.training.planning.size_choice import guess_flops
-from tokenmill.training.scaling.rules import vocab_size_for
 
 PEER_VOCAB_SIZE = 8192
 ABLATION_FLOPS = 1e12

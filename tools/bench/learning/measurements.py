@@ -20,8 +20,8 @@ from tokenmill.run_folder.reading import read_run
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training.planning import sizing
 from tokenmill.training.planning.calibration import measure_hardware
+from tokenmill.training.planning.scaling_rules import flops_of
 from tokenmill.training.planning.sizing_config import SizingConfig
-from tokenmill.training.scaling.rules import flops_of
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.trial import run_trial
 
