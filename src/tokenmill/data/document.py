@@ -8,7 +8,7 @@ A documents file (``.jsonl.zst``, version 1) is zstd in the seekable format::
 
 Every line is a JSON object ``{"id", "text", "url", "metadata"}``. Any zstd tool reads the file; our reader
 can start at any frame, so a file can be split into pieces. Spaces before or after an object stand for removed
-documents; see ``removal.frames``.
+documents; see ``removal_rules.frames``.
 
 Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_compression_format.md.
 """

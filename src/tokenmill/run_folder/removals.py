@@ -2,7 +2,7 @@
 
 removals/unfinished               in the run: its files are between two states
 removals/NNNN.place               where the runs lay that a record names; see ``files.places``
-removals/NNNN.anchors             speeds up the search for its texts; see ``data.removal.rules``
+removals/NNNN.anchors             speeds up the search for its texts; see ``data.removal_rules.rules``
 jobs/JOB/removed/stale.json       tables that no longer fit once this job's documents are computed again
 """
 

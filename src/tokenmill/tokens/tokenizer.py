@@ -1,6 +1,6 @@
 """Byte-level BPE tokenizers (arXiv:1508.07909, section 3.2) in the file format of Hugging Face.
 
-Training and decoding use ``tokenizers``; jobs get the same files faster from ``data.trained.bpe``. Encoding
+Training and decoding use ``tokenizers``; jobs get the same files faster from ``data.vocabulary``. Encoding
 uses ``gigatoken``, many times faster, if it agrees with ``tokenizers`` on probe texts (see ``engine``); else
 ``tokenizers`` (see ``engine.windows``).
 """

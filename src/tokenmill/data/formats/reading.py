@@ -238,7 +238,7 @@ class ReadContext:
     def read_signals(
         self, page: bytes, encoding: str, http_head: bytes = b"", url: str = ""
     ) -> dict[str, Any]:
-        """Return and count the opt-outs and the licence of a page; see ``consent.signals``."""
+        """Return and count the opt-outs and the licence of a page; see ``terms_of_use.signals``."""
         if not self.account.records_consent():
             return {}
         found = read_signals(page, encoding, http_head, url, 1 if self.account.has_first_crawlers() else 2)

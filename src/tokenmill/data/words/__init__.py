@@ -10,6 +10,7 @@ costs one lookup per chunk plus array arithmetic. A word is stored as a joinable
     splitting, characters    their compiled version and its lookup tables
     table, hashes            cache of analysed chunks
     counting, chunks         word and sentence counts; chunk offsets and n-gram hashes
+    lines                    finds and measures the lines of a text
 
 Both versions of the rules read ``english_words.json``. ``tests/data/words/test_table.py`` checks that they
 give the same words, flags and normalised words.

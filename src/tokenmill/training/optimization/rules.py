@@ -14,7 +14,7 @@ from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECA
 __all__ = ["RuleMatcher"]
 
 _SIZED_HEAD = r"^head\.weight$"
-"""Names of the rule that ``scaling.rules`` chooses for the output layer, which a tied model lacks."""
+"""Names of the rule that ``scaling_rules`` chooses for the output layer, which a tied model lacks."""
 _PEFT_FACTORS = {"lora_a": "lora_A", "lora_b": "lora_B"}
 _HEAD_NAMES = ("head.weight", "lm_head.weight")
 _SCORE = "score.weight"
