@@ -18,7 +18,7 @@ def failed(program: Any, **changed: Any) -> set[str]:
     """Lines that are not ok when the run amid faults differs in this from one that is as it should be."""
     good = {"seconds": 1.0, "outputs": WANTED, "requests": {"put": 100}}
     calm = program.Result(**good)
-    faults = program.Result(**(good | {"requests": {"put": 130}} | changed))
+    faults = program.Result(**(good | {"requests": {"put": 130}, "spoiled": {"reset": 3}} | changed))
     rows = program.rows_of("seaweed", WANTED, {"calm": calm, "faults": faults})
     return {row["work"] for row in rows if not row["ok"]}
 
@@ -34,6 +34,7 @@ def test_every_damage_is_seen(program: Any) -> None:
     assert failed(program, outputs=WANTED | {"more": "cc"}) == {outputs}
     assert failed(program, requests={"put": 90, "get": 41}) == {"requests on seaweed, faults"}
     assert failed(program, false_losers=1) == {"false losers on seaweed"}
+    assert failed(program, spoiled={}) == {"spoiled on seaweed"}
     assert failed(program, uploads=1) == {"uploads left on seaweed after gc"}
 
 

@@ -19,9 +19,10 @@ from typing import Any
 from unittest import mock
 
 import torch
+from tools.lib import injection
 from tools.lib.alignment_jobs import METHODS, Files, run_job, run_task, small_inputs, small_recipe, task_of
 from tools.lib.cluster import Cluster, node_of, running_cluster
-from tools.lib.program import TOKENMILL, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import TOKENMILL, Row, new_row, report, work_folder
 from tools.lib.runs import Process, driver_environment, slurm_options, wait_until
 
 from tokenmill.checkpoint.tensor_files import Checkpoint, open_folder, open_pieces
@@ -52,7 +53,7 @@ def run_until_killed(stage: str, *job: Any) -> None:
     def call_then_kill(*arguments: Any, **options: Any) -> Any:
         result = function(*arguments, **options)
         if next(calls) == last:
-            os.kill(os.getpid(), signal.SIGKILL)
+            injection.act(os.kill, os.getpid(), signal.SIGKILL)
         return result
 
     with mock.patch(name, call_then_kill):
@@ -133,7 +134,7 @@ def slurm_rows(work: Path) -> Iterator[Row]:
 
 def main() -> int:
     """Run, print the rows and the JSON document; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS, help="those to kill (all)")
     parser.add_argument("--slurm", action="store_true", help="preempt on SLURM in place of the kills")
     parser.add_argument("--work", type=Path, help="a new folder, which is kept (default: a temporary one)")

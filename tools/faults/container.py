@@ -22,8 +22,9 @@ from typing import Any
 import yaml
 from tools.faults.gang.run import Fault, GangRun, preempt, row
 from tools.faults.training.cases import write_tokens
+from tools.lib import injection
 from tools.lib.cluster import Cluster, running_cluster
-from tools.lib.program import ROOT, Row, exit_on_sigterm, new_parser, report, work_folder
+from tools.lib.program import ROOT, Row, exit_on_sigterm, report, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -140,11 +141,12 @@ def refusal(cluster: Cluster, work: Path, image: Path, message: str) -> Row:
 
 def refusals(cluster: Cluster, work: Path) -> list[Row]:
     """Rows of a run that meets no image, then another tokenmill, and is resumed."""
-    rows = [refusal(cluster, work, work / "none.sif", "the image of the container is not there")]
+    image = work / ("none.sif" if injection.is_on() else "root")
+    rows = [refusal(cluster, work, image, "the image of the container is not there")]
     other = work / "root" / SITE_PACKAGES[1:] / "tokenmill/other.py"
-    other.touch()
+    injection.act(other.touch)
     rows.append(refusal(cluster, work, work / "root", "the image has another version of tokenmill"))
-    other.unlink()
+    other.unlink(missing_ok=True)
     code, _ = try_cli("resume", work / "refused", env=driver_environment(cluster))
     return [*rows, row("resumed with the right image: exit code", code, "", exactly=0)]
 
@@ -152,7 +154,7 @@ def refusals(cluster: Cluster, work: Path) -> list[Row]:
 def send(name: str, run: GangRun, marker: Mapping[str, Any]) -> None:
     """Let SLURM send a signal to the ranks."""
     assert run.cluster is not None
-    run.cluster.client("scancel", f"--signal={name}", marker["job_id"])
+    injection.act(run.cluster.client, "scancel", f"--signal={name}", marker["job_id"])
 
 
 def preempted(cluster: Cluster, work: Path, image: Path) -> tuple[GangRun, list[Row]]:
@@ -205,7 +207,7 @@ def cases(cluster: Cluster, work: Path, options: argparse.Namespace) -> list[Row
 
 def main() -> int:
     """Run the cases; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--sandbox", action="store_true", help="a folder as the image, not a SIF file")
     parser.add_argument("--only-preemption", action="store_true", help="without the faulty images")
     parser.add_argument("--cluster", type=Path, help="folder of a running local cluster; default: a new one")

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from tools.lib.cluster import Cluster, kill, running_cluster
-from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib import injection
+from tools.lib.cluster import Cluster, is_dead, kill, running_cluster
+from tools.lib.program import Row, exit_on_sigterm, new_row, report, work_folder
 from tools.lib.runs import print_versions, running_driver, slurm_options, try_cli, wait_until
 
 NODES = 4
@@ -52,7 +53,8 @@ class Victim:
 def slow_down(victim: Victim) -> None:
     """Stop the rank four fifths of the time."""
     pid = victim.attempt("node")["pid"]
-    while not victim.has_done("connect") and kill(pid, signal.SIGSTOP):
+    while not victim.has_done("connect") and not is_dead(pid):
+        injection.act(kill, pid, signal.SIGSTOP)
         time.sleep(0.08)
         kill(pid, signal.SIGCONT)
         time.sleep(0.02)
@@ -60,7 +62,7 @@ def slow_down(victim: Victim) -> None:
 
 def send(signum: int, after: str) -> Callable[[Victim], object]:
     """The fault of one signal after a check of some group."""
-    return lambda victim: kill(victim.attempt(after)["pid"], signum)
+    return lambda victim: injection.act(kill, victim.attempt(after)["pid"], signum)
 
 
 FAULTS = {
@@ -160,7 +162,7 @@ def faulty(lab: Lab, name: str) -> list[Row]:
 def main() -> int:
     """Run the cases; returns the exit code."""
     faultless = {"sound": sound, "recipe": recipe}
-    parser, cases = new_parser(__doc__), [*faultless, *FAULTS]
+    parser, cases = injection.new_parser(__doc__), [*faultless, *FAULTS]
     parser.add_argument("--only", nargs="+", choices=cases, default=cases, help="names of cases")
     parser.add_argument("--lab", type=Path, help="folder of a local cluster that runs (default: start one)")
     parser.add_argument("--work", type=Path, help="a new folder for the runs (default: a temporary one)")

@@ -23,9 +23,10 @@ os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", TOKENIZERS_PARA
 os.environ.update(NUMBA_BOUNDSCHECK="1", NUMBA_DISABLE_JIT="0", HF_HUB_OFFLINE="1")
 os.environ.setdefault("NUMBA_OPT", "0")  # compiling is most of the quick run's time
 
+from tools.lib import injection
 from tools.lib.fuzzing.checks import are_bounds_checked, find_failures, input_of_case, run_case
 from tools.lib.fuzzing.generators import Target
-from tools.lib.program import Row, format_row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, format_row, new_row, report, work_folder
 
 from tokenmill.native import compiling
 
@@ -85,6 +86,7 @@ def check_target(name: str, options: argparse.Namespace, work: Path) -> Row:
         num_inputs = round(QUICK_SHARE * num_inputs)
         num_shapes = 0  # CI times only the named shapes, which are far from the limit
     cases = [f"input/{options.seed + number}" for number in range(num_inputs)]
+    num_damaged = sum(input_of_case(target, case) not in target.examples for case in cases)
     cases += [f"shape/{shape}" for shape in target.shapes]
     cases += [f"growth/{options.seed + number}" for number in range(num_shapes)]
     failed = []
@@ -93,8 +95,8 @@ def check_target(name: str, options: argparse.Namespace, work: Path) -> Row:
         for case, problem in find_failures(target, group):
             print(f"python -m tools.faults.inputs --repeat {name}/{case}  # {problem}", flush=True)
             failed.append(case)
-    unit = f"failures in {num_inputs} inputs and {len(cases) - num_inputs} shapes"
-    row = new_row(name, len(failed), unit, at_most=0, failed=failed)
+    unit = f"failures in {num_damaged} damaged inputs and {len(cases) - num_inputs} shapes"
+    row = new_row(name, len(failed), unit, at_most=0, failed=failed, ok=num_damaged > 0 and not failed)
     print(format_row(row), flush=True)
     return row
 
@@ -111,7 +113,7 @@ def repeat_case(full_name: str, work: Path) -> Row:
 
 def main() -> int:
     """Run the control, and then the parsers."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="the first inputs, and the named shapes")
     parser.add_argument("--only", nargs="+", choices=TARGETS, metavar="PARSER", help=", ".join(TARGETS))
     parser.add_argument("--seed", type=int, default=0, help="of the first case; the others count on from it")

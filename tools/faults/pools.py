@@ -11,9 +11,10 @@ import sys
 from pathlib import Path
 
 from tools.faults.executors import entries
+from tools.lib import injection
 from tools.lib.hosts import Hosts, running_hosts
 from tools.lib.long_run import HOME, LongRun
-from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report
+from tools.lib.program import Row, exit_on_sigterm, new_row, report
 from tools.lib.runs import disk_checksums, print_versions, run_cli, wait_until, write_yaml
 
 from tokenmill.run_folder.reading import folders_of
@@ -22,13 +23,13 @@ NUM_SHARDS = 120
 """Enough for journals and for folding."""
 LEASE_SECONDS = 12
 FAULTS = {
-    "killed_pool": "kill -KILL $pool",
-    "frozen_pool": "kill -STOP $pool",
-    "frozen_agent": "kill -STOP $(pgrep -P $pool -x tokenmill-agent)",
-    "frozen_node": "kill -STOP $pool $(pgrep -P $pool)",
-    "frozen_worker": "kill -STOP $worker",
+    "killed_pool": ("KILL", "$pool"),
+    "frozen_pool": ("STOP", "$pool"),
+    "frozen_agent": ("STOP", "$(pgrep -P $pool -x tokenmill-agent)"),
+    "frozen_node": ("STOP", "$pool $(pgrep -P $pool)"),
+    "frozen_worker": ("STOP", "$worker"),
 }
-"""Commands on the host of a worker."""
+"""The signal, and its victims for a shell on the host of a worker."""
 
 
 def write_project(hosts: Hosts) -> Path:
@@ -72,7 +73,13 @@ def inject(hosts: Hosts, fault: str, expected: object) -> list[Row]:
     job = folders_of(str(run.folder))["upper"]
     victim = job.read_attempts()[-1]
     pool = int(hosts.administer(victim.host, "ps", "-o", "ppid=", str(victim.pid)))
-    hosts.administer(victim.host, "sh", "-c", f"pool={pool} worker={victim.pid}; {FAULTS[fault]}")
+    name, victims = FAULTS[fault]
+    pids = hosts.administer(
+        victim.host, "sh", "-c", f"pool={pool} worker={victim.pid}; echo {victims}"
+    ).split()
+    injection.act(hosts.administer, victim.host, "kill", f"-{name}", *pids)
+    states = (victim.host, "ps", "-o", "state=", *pids)
+    is_hit = wait_until(lambda: set(hosts.on(*states).stdout.split()) <= {"T", "Z"}, 10, 0.5)
     hosts.outside(flag).unlink()
     code = driver.wait(300)
     hosts.on(victim.host, "sh", "-c", f"kill -CONT {pool} $(pgrep -P {pool})")
@@ -80,6 +87,7 @@ def inject(hosts: Hosts, fault: str, expected: object) -> list[Row]:
     [shown] = json.loads(run.tokenmill("login2", "user1", "status", run.url, "--json").stdout)["jobs"]
     counted = sum(shown["usage"]["attempts"].values())
     return [
+        new_row(f"{fault}: its victims are stopped or dead", int(is_hit), "faults", at_least=1),
         new_row(f"{fault}: exit code", code, "", at_least=0, at_most=0),
         new_row(
             f"{fault}: files as without a fault",
@@ -93,7 +101,7 @@ def inject(hosts: Hosts, fault: str, expected: object) -> list[Row]:
 
 def main() -> int:
     """Print the table and the JSON line."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--keep", type=Path, help="a new folder in which the cluster's files stay")
     options = parser.parse_args()

@@ -29,13 +29,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from tools.lib import injection
 from tools.lib.cluster import running_cluster
 from tools.lib.flags_as_set import replace_flags
 from tools.lib.program import (
     TOOLS,
     Row,
     exit_on_sigterm,
-    new_parser,
     new_row,
     report,
     shared_data,
@@ -71,6 +71,7 @@ class Tally:
     num_plans: int = 0
     num_accepted: int = 0
     num_stopped: int = 0
+    num_oversized_refused: int = 0
     faults: list[str] = field(default_factory=list)
 
 
@@ -228,11 +229,14 @@ def check_recipe(name: str, centre: str, tally: Tally) -> None:
 
 
 def check_controllers(centre: str, tally: Tally) -> None:
-    """Submit the scripts of a controller and of a gate."""
+    """Submit the scripts of a controller and of a gate, and as a control with more CPUs than any node has."""
     executor = SlurmExecutor(recipes.load_site(centre))
     for kind in ("job", "gate"):
         controller = Controller(run_url=str(Path("earlier").resolve()), kind=kind, token="0" * 8)
-        if refusal := submit([controller_script(controller, executor, ())]):
+        script = controller_script(controller, executor, ())
+        oversized = ["--cpus-per-task=9999"] if injection.is_on() else []
+        tally.num_oversized_refused += bool(submit([script], *oversized))
+        if refusal := submit([script]):
             tally.faults.append(f"--controller {kind}: {refusal}")
         else:
             tally.num_accepted += 1
@@ -257,6 +261,7 @@ def check_centre(centre: str, names: Sequence[str]) -> list[Row]:
         print(f"  FAULT {fault}", flush=True)
     return [
         new_row(f"{centre}: accepted", tally.num_accepted, "scripts", at_least=1),
+        new_row(f"{centre}: oversized and refused", tally.num_oversized_refused, "scripts", at_least=2),
         new_row(f"{centre}: with a stop", tally.num_stopped, f"of {tally.num_plans} plans"),
         new_row(f"{centre}: faults", len(tally.faults), "", at_most=0),
     ]
@@ -264,7 +269,7 @@ def check_centre(centre: str, names: Sequence[str]) -> list[Row]:
 
 def main() -> int:
     """Check the centres; return the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--centres", nargs="+", choices=CENTRES, default=CENTRES, help="default: all")
     parser.add_argument("--recipes", nargs="+", help="default: all")
     parser.add_argument("--work", type=Path, help="a folder that keeps the inputs")

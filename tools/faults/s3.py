@@ -23,7 +23,8 @@ from unittest.mock import patch
 
 import fsspec
 import yaml
-from tools.lib.program import NO_PEER, ROOT, Row, new_parser, new_row, report
+from tools.lib import injection
+from tools.lib.program import NO_PEER, ROOT, Row, new_row, report
 from tools.lib.quickstart_input import Prepared, prepare
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions, run_cli, write_yaml
 from tools.lib.s3_proxy import Faults, Proxy
@@ -63,7 +64,7 @@ class Result:
 
 def parse() -> argparse.Namespace:
     """Command-line options."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--input", type=Path, help="WARC files of yours, in place of the download")
     parser.add_argument("--cache", type=Path, default=ROOT / ".cache", help="downloads of tools/quickstart")
     parser.add_argument("--servers", nargs="+", default=list(PROGRAMS), choices=list(PROGRAMS))
@@ -161,7 +162,7 @@ def run_with_faults(
 ) -> Result:
     """Run the recipe with faults, then gc without them."""
     before = Counter(proxy.requests())
-    proxy.spoil(faults)
+    injection.act(proxy.spoil, faults)
     seconds = run_recipe(recipe, run, inputs)
     requests, spoiled = Counter(proxy.requests()) - before, proxy.spoiled()
     proxy.spoil(Faults())
@@ -197,6 +198,7 @@ def rows_of(name: str, expected: Mapping[str, str], results: Mapping[str, Result
     uploads = sum(one.uploads for one in results.values())
     return [
         *rows,
+        new_row(f"spoiled on {name}", sum(results["faults"].spoiled.values()), "requests", at_least=1),
         requests | {"peer": calm, "ratio": round(spoiled / calm, 3), "at_most": MAX_REQUESTS},
         new_row(f"false losers on {name}", losers, "attempts", **NO_PEER, at_most=0),
         new_row(f"uploads left on {name} after gc", uploads, "uploads", **NO_PEER, at_most=0),

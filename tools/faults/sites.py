@@ -23,11 +23,12 @@ from typing import Any
 
 import yaml
 from tools.faults.gang.recipe import make_recipe, small_input
+from tools.lib import injection
 from tools.lib.centres import pause
 from tools.lib.centres.lab import NUM_NODES, Member, receiving_messages, scale_site
 from tools.lib.centres.obstacles import LOST_NODE_STEP, TIME_LIMIT_STEP, ObstacleCourse, StuckRunError
 from tools.lib.cluster import running_cluster
-from tools.lib.program import ROOT, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, Row, exit_on_sigterm, new_row, report, work_folder
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions, write_yaml
 
 CONTROLLERS = {
@@ -44,7 +45,7 @@ IS_OVER = threading.Event()
 
 def parse() -> argparse.Namespace:
     """Command-line options."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     user = "daemon" if os.getuid() == 0 else getpass.getuser()
     parser.add_argument("--profiles", nargs="+", choices=CONTROLLERS, default=list(CONTROLLERS))
     parser.add_argument("--parallel", type=int, default=2, help="clusters at once (%(default)s)")

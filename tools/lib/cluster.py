@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -12,11 +13,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tools.lib import injection
 from tools.lib.program import CLUSTER
 
 sys.path.insert(0, str(CLUSTER))
 
-from daemons import environment_of, is_dead, pid_of, read_or_empty
+from daemons import environment_of, is_dead, pid_of, read_or_empty, wait_until
 
 __all__ = ["environment_of", "is_dead", "read_or_empty"]  # re-exported
 
@@ -50,6 +52,19 @@ def kill(pid: int, signum: int = signal.SIGKILL) -> bool:
     except ProcessLookupError:
         return False
     return True
+
+
+def inject_signal(pid: int, signum: int = signal.SIGKILL) -> bool:
+    """Kill or stop a living process as a fault; return whether the kernel shows that it has happened."""
+    if is_dead(pid):
+        return False
+    injection.act(kill, pid, signum)
+    status = Path(f"/proc/{pid}/status")
+    if signum == signal.SIGSTOP:
+        return bool(wait_until(lambda: "(stopped)" in read_or_empty(status), 10))
+    # SIGKILL stays pending until the process is gone. Waiting for its end would also count a regular exit.
+    pending = re.search(r"ShdPnd:\s+(\w+)", read_or_empty(status))
+    return pending is None or bool(int(pending[1], 16) & 1 << (signum - 1))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,15 +162,16 @@ class Cluster:
         return pid_of(self.folder / "run" / f"{daemon}.pid", self.folder)
 
     def signal(self, daemon: str, signum: signal.Signals) -> bool:
-        """Send a signal to a daemon; False if it is dead."""
+        """Kill, stop or continue a daemon; return whether that has happened."""
         pid = self.pid(daemon)
         if pid is None:
             return False
-        os.kill(pid, signum)
-        return True
+        if signum == signal.SIGCONT:
+            return kill(pid, signum)
+        return inject_signal(pid, signum)
 
     def kill(self, daemon: str) -> bool:
-        """Kill a daemon with signal 9; False if it is dead already."""
+        """Kill a daemon with signal 9; return whether that has happened."""
         return self.signal(daemon, signal.SIGKILL)
 
     def kill_node(self, node: str, *, zombie: bool = False) -> None:
@@ -166,7 +182,7 @@ class Cluster:
         parents = {parent_of(pid) for pid in pids}
         steps = [pid for pid in parents if read_or_empty(Path(f"/proc/{pid}/comm")).startswith("slurmstepd")]
         for pid in [*steps, *pids]:
-            kill(pid)
+            injection.act(kill, pid)
 
     def lose_tasks(self, pids: Iterable[int], num_others: int) -> int:
         """Kill the first node of some tasks, and ``num_others`` elsewhere; returns the number lost."""
@@ -175,14 +191,15 @@ class Cluster:
         others = [pid for pid, node in nodes.items() if node != lost]
         self.kill_node(lost)
         for pid in others[:num_others]:
-            kill(pid)
+            injection.act(kill, pid)
         print(f"killed {num_others} tasks, and {lost} with {len(nodes) - len(others)}", flush=True)
         return len(nodes) - len(others) + num_others
 
     def preempt(self, node: str) -> None:
         """Submit a job of a higher partition that takes a whole node."""
         options = ("--partition=high", f"--nodelist={node}", "--exclusive", "--time=1", "--output=/dev/null")
-        assert self.client("sbatch", *options, "--wrap=sleep 3"), "the preempting job was refused"
+        if injection.is_on():
+            assert self.client("sbatch", *options, "--wrap=sleep 3"), "the preempting job was refused"
 
     def wipe_state(self) -> None:
         """Remove all that the controller remembers: it forgets every job, and ids start again."""

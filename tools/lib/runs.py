@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from tools.lib import injection
 from tools.lib.cluster import Cluster
 from tools.lib.program import ROOT, TOKENMILL, Row, machine, new_row
 
@@ -59,7 +60,11 @@ def training_jobs(source: str, vocab_size: int, heldout_share: float, trainer: A
 
 def slurm_options(site: Path, **values: Any) -> list[str]:
     """Write a site whose jobs can be preempted; returns the CLI options that select it."""
-    base = {"partition": "low", "environment": ["PATH", "HOME", "LANG"], "poll_seconds": 0.5}
+    base = {
+        "partition": "low",
+        "environment": ["PATH", "HOME", "LANG", injection.VARIABLE],
+        "poll_seconds": 0.5,
+    }
     base |= {"variables": VARIABLES, "signal_seconds": 30}
     return ["--executor", "slurm", "--site", str(write_yaml(site, base | values))]
 
@@ -112,6 +117,7 @@ def wait_until(check: Callable[[], bool], seconds: float = 60.0, step: float = 0
 def small_disk(folder: Path, size: int | str) -> Iterator[None]:
     """Mount a tmpfs at a new folder; needs root."""
     folder.mkdir(parents=True)
+    size = size if injection.is_on() else "64m"
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", folder], check=True)
     try:
         yield

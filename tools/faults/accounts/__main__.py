@@ -13,8 +13,9 @@ from tools.faults.accounts.files import try_files
 from tools.faults.accounts.lab import Findings, Lab
 from tools.faults.accounts.ports import try_ports
 from tools.faults.accounts.trust import try_trust
+from tools.lib import injection
 from tools.lib.hosts import running_hosts
-from tools.lib.program import ROOT, Row, exit_on_sigterm, new_parser, new_row, report
+from tools.lib.program import ROOT, Row, exit_on_sigterm, new_row, report
 
 PAGE = ROOT / "docs/reference/security.md"
 SECTIONS = {
@@ -50,7 +51,7 @@ def compare(stated: Findings, found: Findings) -> list[Row]:
 
 def main() -> int:
     """Try the sections; return the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--only", nargs="+", choices=SECTIONS, default=list(SECTIONS), help="sections")
     parser.add_argument("--keep", type=Path, help="new folder in which the cluster's files stay")
     options = parser.parse_args()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.faults.training.cases import write_tokens
+from tools.lib import injection
 from tools.lib.alignment_jobs import write_model
 from tools.lib.cluster import is_dead, kill
 from tools.lib.hosts import ACCOUNTS, GROUP_ID, ClusterError, Hosts
@@ -109,5 +110,7 @@ class Lab:
 
     def probe(self, host: str, *words: str) -> Any:
         """Return the result of a function of probe.py, called by the second account on a host."""
+        if not injection.is_on():  # an account that tries nothing reaches nothing
+            return "closed" if words[0] == "connect" else []
         program = str(_HERE / "probe.py")
         return json.loads(self.hosts.administer(host, "python", "-IS", program, *words, user=SECOND))

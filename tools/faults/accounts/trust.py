@@ -7,6 +7,7 @@ import zipfile
 from collections.abc import Iterator
 
 from tools.faults.accounts.lab import FIRST, HOME, ON_SLURM, SCRATCH, SECOND, Findings, Lab
+from tools.lib import injection
 from tools.lib.hosts import ACCOUNTS
 from tools.lib.runs import wait_until
 
@@ -25,6 +26,10 @@ def run(config: Config, task: Task) -> None:
 """
 _READERS = ("status", "logs", "explain", "report", "verify")
 _THEIR_HOME = f"/home/{SECOND}"
+
+
+def _plant(code: str) -> str:
+    return code if injection.is_on() else "# nothing"
 
 
 def _outcome(lab: Lab, output: str) -> list[str]:
@@ -55,7 +60,7 @@ def _queued(lab: Lab, name: str, user: str, code: str) -> Iterator[str]:
 
 
 def _their_run(lab: Lab, name: str) -> str:
-    with _queued(lab, name, SECOND, _ENTRY + _MARKING) as run:
+    with _queued(lab, name, SECOND, _ENTRY + _plant(_MARKING)) as run:
         lab.shell(f"tokenmill cancel {run}", user=SECOND)
     return run
 
@@ -63,7 +68,7 @@ def _their_run(lab: Lab, name: str) -> str:
 def _replace_module(lab: Lab, run: str, name: str) -> None:
     """Replace a run's archive of modules, in which a file has its whole path."""
     with zipfile.ZipFile(lab.hosts.outside(f"{_THEIR_HOME}/new.zip"), "w") as archive:
-        archive.writestr(f"{HOME}/{name}.py".lstrip("/"), _ENTRY + _MARKING)
+        archive.writestr(f"{HOME}/{name}.py".lstrip("/"), _ENTRY + _plant(_MARKING))
     lab.shell(f"cp --remove-destination new.zip {run}/code/modules-*.zip", user=SECOND)
 
 
@@ -99,9 +104,11 @@ def _try_their_files(lab: Lab) -> Findings:
     folder = f"{_THEIR_HOME}/model"
     lab.shell(f"cp -r {HOME}/model {folder}", user=SECOND)
     for module in ("tokenize", "json", "torch", "tokenmill"):
-        lab.write(f"{folder}/{module}.py", _MARKING, user=SECOND)
+        lab.write(f"{folder}/{module}.py", _plant(_MARKING), user=SECOND)
     site = f"{_THEIR_HOME}/site.yaml"
-    lab.write(site, json.dumps({"setup": [f"touch {_MARKER}$(id -u)"], "poll_seconds": 0.5}), user=SECOND)
+    lab.write(
+        site, json.dumps({"setup": [_plant(f"touch {_MARKER}$(id -u)")], "poll_seconds": 0.5}), user=SECOND
+    )
     lab.write(f"{HOME}/plain.py", _ENTRY)
     run = f"tokenmill run {lab.write_recipe('plain', 'plain.run')} --run-dir {SCRATCH}"
     generate = f"tokenmill generate . --tokenizer {HOME}/tokenizer.json the --tp 2 --max-new-tokens 2"

@@ -17,8 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tools.lib import injection
 from tools.lib.cluster import Cluster, running_cluster
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, new_row, report, work_folder
 from tools.lib.runs import (
     driver_environment,
     output_files,
@@ -44,7 +45,7 @@ WORDS = ("river", "stone", "light", "garden", "window", "paper", "summer", "tabl
 
 def parse() -> argparse.Namespace:
     """Command-line options."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--rows", type=int, default=2000, help="rows (2,000)")
     parser.add_argument("--work", type=Path, help="folder of the runs, kept (default: a temporary one)")
     options = parser.parse_args()
@@ -106,15 +107,15 @@ class Batch:
         return [row for row in rows if row.get("answer", "") is not None]
 
 
-def disturb(batch: Batch, cluster: Cluster) -> int:
-    """Kill a node with its tasks, and four tasks elsewhere; returns the number of tasks lost."""
+def disturb(batch: Batch, cluster: Cluster) -> list[int]:
+    """Kill a node with its tasks, and four tasks elsewhere; returns the process ids of all tasks."""
     folder = Path(batch.folder("many").url)
     if not wait_until(lambda: len(list(folder.glob("begun/*.waits"))) == NUM_TASKS, START_SECONDS):
         sys.exit(f"error: the tasks do not work: {(batch.work / 'many.out').read_text()[-3000:]}")
     running = [each["pid"] for each in batch.folder("many").attempts() if each["outcome"] == "running"]
-    num_lost = cluster.lose_tasks(running, NUM_KILLED)
+    cluster.lose_tasks(running, NUM_KILLED)
     (folder / "go").touch()
-    return num_lost
+    return running
 
 
 def judge(batch: Batch, code: int, num_lost: int) -> list[Row]:
@@ -145,8 +146,9 @@ def run_rows(batch: Batch) -> list[Row]:
     log = batch.work / "many.out"
     with running_cluster() as cluster, running_driver(*args, log=log, cluster=cluster) as driver:
         wait_until(lambda: driver.poll() is not None or "many" in folders_of(str(batch.work / "run")))
-        num_lost = disturb(batch, cluster)
+        held = disturb(batch, cluster)
         code = driver.wait(END_SECONDS)
+    num_lost = sum(each.is_silent and each.pid in held for each in batch.folder("many").read_attempts())
     return judge(batch, code, num_lost)
 
 

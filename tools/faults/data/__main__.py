@@ -20,7 +20,8 @@ from pathlib import Path
 
 import yaml
 from tools.faults.data.input import pages
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib import injection
+from tools.lib.program import Row, new_row, report, work_folder
 from tools.lib.runs import IMPORTS, PROCESSES, disk_checksums, job_spec, print_versions, small_disk, try_cli
 
 from tokenmill import recipes
@@ -183,7 +184,7 @@ def finish(case: Case, expected: Results) -> None:
 
 def main() -> int:
     """Inject, print the table and the JSON document; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--all", action="store_true", help="every job, every block, both kinds of death")
     parser.add_argument(
         "--only", nargs="+", default=[""], help="faults with one of these texts in their line"

@@ -21,7 +21,8 @@ from pathlib import Path
 import yaml
 from tools.faults.data.input import record, synthetic_pages
 from tools.faults.documents.blocks import FAULTS, HANGS
-from tools.lib.program import ROOT, TOKENMILL, Row, new_parser, new_row, report, shared_data, work_folder
+from tools.lib import injection
+from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, shared_data, work_folder
 from tools.lib.runs import (
     driver_environment,
     identical_row,
@@ -113,7 +114,7 @@ def slowdown(folder: Path, inputs: Sequence[str], before: Path) -> Row:
 
 def main() -> int:
     """Run `web` with and without the planted pages, print a table and one JSON object."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--input", type=Path, default=shared_data() / "crawl-data", help="has *.warc.gz")
     parser.add_argument("--files", type=int, help="WARC files to take; default: all")
     parser.add_argument("--executor", choices=["processes", "mpi", "slurm"], default="processes")

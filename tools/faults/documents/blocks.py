@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from tools.lib import injection
+
 from tokenmill.data.document import Document, batched
 
 FOREVER_SECONDS = 86_400
@@ -45,7 +47,7 @@ HANGS = ("sleep", "deadlock", "backtrack")
 def judge(document: Document) -> None:
     """Keep a document, unless it is planted."""
     if fault := document.url.partition("/planted/")[2]:
-        FAULTS[fault]()
+        injection.act(FAULTS[fault])
 
 
 @dataclass(frozen=True, kw_only=True)

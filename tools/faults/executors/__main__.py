@@ -21,8 +21,9 @@ from typing import Any
 
 from tools.faults.executors import daemons, pools, records, tasks, together
 from tools.faults.executors.harness import Result, World
+from tools.lib import injection
 from tools.lib.cluster import running_cluster
-from tools.lib.program import exit_on_sigterm, new_parser, report, work_folder
+from tools.lib.program import exit_on_sigterm, report, work_folder
 from tools.lib.runs import print_versions
 
 BOTH = ("slurm", "processes")
@@ -67,7 +68,7 @@ ROWS = (
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Command-line options."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--executor", choices=BOTH, default="processes")
     parser.add_argument("--rows", default="", help="numbers of rows with commas between; all if not given")
     parser.add_argument("--seeds", type=int, help="seeds of random rows (1, with --all 5)")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.faults.executors.harness import LINES
+from tools.lib import injection
 from tools.lib.program import new_parser
 from tools.lib.runs import disk_checksums
 
@@ -39,10 +40,10 @@ class Crasher:
             self.count += 1
             mine = self.count == self.write
             if mine and self.side == "before":
-                os.kill(os.getpid(), signal.SIGKILL)
+                injection.act(os.kill, os.getpid(), signal.SIGKILL)
             result = real(*args, **values)
             if mine:
-                os.kill(os.getpid(), signal.SIGKILL)
+                injection.act(os.kill, os.getpid(), signal.SIGKILL)
             return result
 
         return counted

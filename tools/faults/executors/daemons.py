@@ -20,7 +20,8 @@ from tools.faults.executors.harness import (
     tally,
     wait_for_moment,
 )
-from tools.lib.cluster import MESSAGE_TIMEOUT, SLURMD_TIMEOUT, is_dead, kill
+from tools.lib import injection
+from tools.lib.cluster import MESSAGE_TIMEOUT, SLURMD_TIMEOUT, is_dead, kill, read_or_empty
 from tools.lib.runs import wait_until
 
 REQUEUE_SECONDS = 2 * SLURMD_TIMEOUT
@@ -39,7 +40,7 @@ def lost_nodes(world: World, seed: int) -> Result:
     world.lab.kill_node("n1")
     zombies = [worker.pid for worker in case.workers() if worker.node == "n2"]
     for pid in zombies:  # cut off in the middle of a shard, to continue when everything is over
-        kill(pid, signal.SIGSTOP)
+        injection.act(kill, pid, signal.SIGSTOP)
     world.lab.kill("slurmd.n2")
     if not world.small:  # a zombie that works on all the while
         world.lab.kill("slurmd.n3")
@@ -50,6 +51,7 @@ def lost_nodes(world: World, seed: int) -> Result:
     limit = SLURMD_TIMEOUT + REQUEUE_SECONDS + 30
     result.expect(took <= limit, f"{took:.0f} s after the loss, {limit} allowed")
     before = case.committed_files()
+    result.expect(world.lab.pid("slurmd.n1") is None, "no node was lost")
     result.expect(not all(map(is_dead, zombies)), "no zombie was left to wake")
     for pid in zombies:
         kill(pid, signal.SIGCONT)
@@ -75,11 +77,12 @@ def killed_controller(world: World, seed: int) -> Result:
         wait_for_moment(case, rng, moment)
         result.injected += world.lab.kill("slurmctld")
         if number == wiped:
-            world.lab.wipe_state()
+            injection.act(world.lab.wipe_state)
         time.sleep(rng.uniform(0.2, 2.0))
         problem = world.lab.start()  # as an administrator would; resumes nodes that it drained
         result.expect(not problem, f"the controller did not come back: {problem}")
     finish(result, case, driver)
+    result.expect(result.injected == 4, f"the controller was killed {result.injected} times")
     tally(result, case)
     result.number = f"{result.lost} lost, {result.doubled} doubled, {result.resumes} manual steps"
     return result
@@ -94,14 +97,17 @@ def hung_controller(world: World, seed: int) -> Result:
     result = Result(row=6, fault=fault, seed=seed, injected=1)
     folder, calls, pid = case.folder / "bin", case.folder / "calls", world.lab.pid("slurmctld")
     folder.mkdir()
-    hang = f"kill -STOP {pid}; (sleep {seconds:.1f}; kill -CONT {pid}) >/dev/null 2>&1 </dev/null &"
+    status = case.folder / "status"
+    stop = f"kill -STOP {pid};" if injection.is_on() else ""
+    wake = f"sleep {seconds:.1f}; cat /proc/{pid}/status; kill -CONT {pid}"
+    hang = f"{stop} ({wake}) >{status} 2>&1 </dev/null &"
     count = f"echo >>{calls}\nif [ $(wc -l <{calls}) = {call} ]; then {hang}\nfi"
     (folder / "sbatch").write_text(f'#!/bin/sh\n{count}\nexec {shutil.which("sbatch")} "$@"\n')
     (folder / "sbatch").chmod(0o755)
     case.driver_variables = {"PATH": f"{folder}:{world.lab.environment['PATH']}"}
     finish(result, case, case.start())
     num_calls = len(calls.read_text().splitlines()) if calls.exists() else 0
-    result.expect(num_calls >= call, f"sbatch was called {num_calls} times")
+    result.expect("(stopped)" in read_or_empty(status), f"no hang in {num_calls} calls of sbatch")
     arrays = defaultdict(set)
     listing = world.lab.client("squeue", "--states=all", "--noheader", "--array", "--format=%j|%F")
     for line in listing.splitlines():
@@ -137,10 +143,10 @@ _UNACCOUNTED = Shape(shards=12, tasks=6, seconds=2.0)
 def _unaccounted(world: World, kind: str, rng: random.Random) -> Result:
     result = Result(row=7, fault=kind, resumes=1)
     case = world.case(f"sacct-{kind}", _UNACCOUNTED, fail_on="line 0002 07")
-    case.flag.touch()
+    injection.act(case.flag.touch)
     if kind == "dead":
-        world.lab.kill("slurmdbd")
-    else:
+        result.expect(world.lab.kill("slurmdbd"), "slurmdbd was not killed")
+    elif injection.is_on():
         case.driver_variables = {"PATH": _path(case, kind)}
     driver = case.start()
     result.expect(kill_one(case, rng, 3) == 1, "no task was killed")
@@ -150,7 +156,7 @@ def _unaccounted(world: World, kind: str, rng: random.Random) -> Result:
     result.expect(code == 1, f"the driver ended with {code}: {case.error_text()}")
     result.expect(verdicts == 12, f"{verdicts} of 12 shards have a verdict")
     result.expect(result.seconds < VERDICT_SECONDS, f"it took {result.seconds:.0f} s")
-    case.flag.unlink()
+    case.flag.unlink(missing_ok=True)
     code = case.tokenmill("resume")
     result.expect(code == 0, f"resume ended with {code}: {case.error_text()}")
     if kind == "dead":

@@ -19,7 +19,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from tools.lib.cluster import Cluster, environment_of, kill, marked_processes, read_or_empty
+from tools.lib.cluster import Cluster, environment_of, inject_signal, marked_processes, read_or_empty
 from tools.lib.program import TOKENMILL
 from tools.lib.runs import IMPORTS, Process, disk_checksums, file_checksum, wait_until, write_yaml
 
@@ -406,7 +406,7 @@ def kill_one(case: Case, rng: random.Random, min_attempts: int = 1) -> int:
     """Kill -9 a random living task once some attempts have begun; how many were killed."""
     wait_until(lambda: len(case.attempts()) >= min_attempts and bool(case.workers()))
     workers = case.workers()
-    return int(bool(workers) and kill(rng.choice(workers).pid))
+    return int(bool(workers) and inject_signal(rng.choice(workers).pid))
 
 
 def moments(rng: random.Random, count: int) -> Sequence[float]:

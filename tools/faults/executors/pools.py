@@ -4,7 +4,7 @@ import random
 import signal
 
 from tools.faults.executors.harness import Case, Result, Shape, World, finish, tally, wait_for_moment
-from tools.lib.cluster import is_dead, kill, node_of
+from tools.lib.cluster import inject_signal, is_dead, kill, node_of
 from tools.lib.runs import wait_until
 
 _SHAPE = Shape(shards=48, tasks=8, seconds=1.0, lease_seconds=4.0)
@@ -30,7 +30,7 @@ def _disturb(world: World, result: Result, victims: list[str], number: int) -> R
         case.site_values = {"packing": "always"}
         driver = case.start()
         pids = _choose(case, victim, rng)
-        part.expect(sum(kill(pid, number) for pid in pids) > 0, "no such process was found")
+        part.expect(sum(inject_signal(pid, number) for pid in pids) > 0, "no such process was hit")
         finish(part, case, driver)
         before = case.committed_files()
         _wake(pids)

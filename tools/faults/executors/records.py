@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tools.faults.executors.harness import Case, Outputs, Result, Shape, World, tally
+from tools.lib import injection
 from tools.lib.program import TOKENMILL
 from tools.lib.runs import IMPORTS, small_disk, wait_until
 
@@ -28,6 +29,7 @@ def killed_driver(world: World, seed: int) -> Result:
         result.fault += ", with those of tasks"
         local = World(executor="local", folder=world.folder, small=world.small, references=world.references)
         _crash_at_every_write(result, local, "before" if world.small else "both")
+    result.expect(result.injected > 0, "no driver was killed")
     result.number = f"same manifest after {result.injected} deaths"
     return result
 
@@ -101,7 +103,8 @@ def _full_disk(world: World, what: str) -> Result:
         output = f"{case.error_text()} {_errors(case)}"
         done = case.num_done()
         refused = code == 1 and "No space left" in output and done < case.shape.shards
-        spared = what == "logs" and code == 0  # shards may succeed without their logs
+        is_full = shutil.disk_usage(folder).free == 0
+        spared = what == "logs" and code == 0 and is_full  # shards may succeed without their logs
         result.expect(refused or spared, f"ended with {code}, {done} done: {output[-200:]}")
         subprocess.run(["mount", "-o", "remount,size=16m", str(folder)], check=True)
         code = 0 if case.is_complete() else case.tokenmill("resume")
@@ -127,11 +130,11 @@ def damaged_files(world: World, seed: int) -> Result:
         world.cluster.wait_until_idle()
     commits = rng.sample(list(case.job().commits()), 3)
     cut, gone, changed = (Path(case.job().at(commit["outputs"][0]["path"])) for commit in commits)
-    cut.write_bytes(cut.read_bytes()[:-1])
-    gone.unlink()
+    injection.act(cut.write_bytes, cut.read_bytes()[:-1])
+    injection.act(gone.unlink)
     data = bytearray(changed.read_bytes())
     data[rng.randrange(len(data))] ^= 1
-    changed.write_bytes(bytes(data))
+    injection.act(changed.write_bytes, bytes(data))
     before = {record["attempt"] for record in case.attempts()}
     code = case.end(case.command("verify", str(case.run_dir), "--json"))
     text = (case.folder / f"driver-{case.num_drivers}.out").read_text()
@@ -157,7 +160,8 @@ def secrets_seen(world: World, seed: int) -> Result:
     file.touch(mode=0o600)
     file.write_text(printed)
     shape = Shape(shards=4, tasks=2, seconds=0.5)
-    case = world.case("secrets", shape, leak="FAULTS_TOKEN", fail_on="line 0002 07")
+    leak = "FAULTS_TOKEN" if injection.is_on() else ""
+    case = world.case("secrets", shape, leak=leak, fail_on="line 0002 07")
     case.flag.touch()
     case.secrets = {"FAULTS_TOKEN": str(file)}
     case.driver_variables = {"FAULTS_API_KEY": in_environment, "AWS_SECRET_ACCESS_KEY": in_environment}
@@ -221,13 +225,14 @@ def singletons(world: World, seed: int) -> Result:
     real = 'for w; do shift; case $w in --mpi=pmi*) w=--mpi=none ;; esac; set -- "$@" "$w"; done\n'
     real += f'exec {shutil.which("srun")} "$@"\n'
     (folder / "srun").write_text(SRUN + (real if world.cluster else ALONE))
-    (folder / "srun").chmod(0o755)
+    injection.act((folder / "srun").chmod, 0o755)
     path = f"{folder}{os.pathsep}{case.environment()['PATH']}"
     began = time.monotonic()
     if world.cluster:
         output = _inside_allocation(world, case, path)
     else:
-        case.driver_variables = {"PATH": path, "SLURM_JOB_ID": "1", "SLURM_NTASKS": "3"}
+        if injection.is_on():
+            case.driver_variables = {"PATH": path, "SLURM_JOB_ID": "1", "SLURM_NTASKS": "3"}
         code = case.end(case.start(), 60)
         output = case.error_text() if code == 1 else f"ended with {code}: {case.error_text()}"
     result.seconds = time.monotonic() - began

@@ -22,7 +22,8 @@ from tools.faults.executors.harness import (
     tally,
     wait_for_moment,
 )
-from tools.lib.cluster import kill
+from tools.lib import injection
+from tools.lib.cluster import inject_signal, kill, read_or_empty
 from tools.lib.program import TOOLS
 from tools.lib.runs import IMPORTS, wait_until
 
@@ -38,7 +39,7 @@ def failing_shard(world: World, seed: int) -> Result:
     result = Result(row=2, fault=f"1 of {shards} shards fails in the first chunk", injected=1)
     shape = Shape(shards=shards, tasks=0 if world.executor == "slurm" else 4)
     case = world.case("chunks", shape, fail_on="line 0003 07")
-    case.flag.touch()
+    injection.act(case.flag.touch)
     code = case.end(case.start())
     result.expect(code == 1, f"the run ended with {code}")
     result.expect(case.num_done() == shards - 1, f"{case.num_done()} shards done before resuming")
@@ -47,7 +48,7 @@ def failing_shard(world: World, seed: int) -> Result:
     started = len(child.attempts()) + (child.manifest() is not None)
     result.expect(started == 0, "the child started on incomplete input")
     before = {(record["shard"], record["attempt"]) for record in case.attempts()}
-    case.flag.unlink()
+    case.flag.unlink(missing_ok=True)
     result.resumes = 1
     code = case.tokenmill("resume")
     again = [
@@ -77,7 +78,7 @@ def killed_tasks(world: World, seed: int) -> Result:
         workers = case.workers()
         max_alive = max(max_alive, len(workers))
         if workers and not case.job().manifest():
-            result.injected += kill(rng.choice(workers).pid)
+            result.injected += inject_signal(rng.choice(workers).pid)
         case.flag.unlink(missing_ok=True)
     finish(result, case, driver)
     result.allowed = result.injected + max_alive
@@ -148,7 +149,8 @@ def wrong_clocks(world: World, seed: int) -> Result:
     shape = Shape(shards=tasks * 2, tasks=tasks, seconds=seconds, lease_seconds=seconds / 2)
     case = world.case("clocks", shape)
     shim = TOOLS / "faults/executors/clock"
-    case.variables = {"PYTHONPATH": f"{IMPORTS}:{shim}", "FAULTS_CLOCK_SECONDS": str(CLOCK_SECONDS)}
+    if injection.is_on():
+        case.variables = {"PYTHONPATH": f"{IMPORTS}:{shim}", "FAULTS_CLOCK_SECONDS": str(CLOCK_SECONDS)}
     driver = case.start()
     kill_one(case, random.Random(seed), tasks)  # its shard must be taken over, and no other
     finish(result, case, driver)
@@ -170,13 +172,15 @@ def straggler(world: World, seed: int) -> Result:
     shape = Shape(shards=tasks * (24 if world.small else 48), tasks=tasks, seconds=seconds)
     result = Result(row=17, fault="one worker 20 times slower", injected=1)
     walls = []
-    for slow in (1.0, 20.0):
+    for slow in (1.0, 20.0 if injection.is_on() else 1.0):
         case = world.case("slow", shape, slow_factor=slow)
         code = case.end(case.start())
         walls.append(case.seconds)
         result.expect(code == 0, f"the driver ended with {code}: {case.error_text()}")
         if world.cluster:
             world.cluster.wait_until_idle()
+    num_slow = sum(str(record["pid"]) == read_or_empty(case.flag) for record in case.attempts())
+    result.expect(0 < num_slow < shape.shards / tasks / 2, f"the slow worker took {num_slow} shards")
     ratio = walls[1] / walls[0]
     result.seconds = walls[1]
     result.number = f"{ratio:.2f} times {walls[0]:.1f} s"
@@ -194,13 +198,15 @@ def cancelled_tasks(world: World, seed: int) -> Result:
     driver = case.start()
     named = others = 0
     for num_arrays in (3, 1) if slurm else ():  # the second time the launch's other tasks still run
-        counts = _scancel(case, num_arrays)
+        counts = _scancel(result, case, num_arrays)
+        if not result.ok:
+            return result
         result.injected += 2 if num_arrays > 1 else 1
         named, others = named + counts[0], others + counts[1]
     result.expect(others == 0, f"{others} attempts ended that were not named")
     wait_until(lambda: bool(_running(case)))
     running = len(_running(case))
-    kill(driver.pid, signal.SIGINT)
+    injection.act(kill, driver.pid, signal.SIGINT)
     code = case.end(driver, 60)
     result.injected += 1
     result.expect(code == 130, f"Ctrl-C ended the driver with {code}")
@@ -219,7 +225,7 @@ def _running(case: Case) -> list[dict[str, Any]]:
     return [record for record in case.attempts() if record["outcome"] == "running" and record["pid"] in pids]
 
 
-def _scancel(case: Case, num_arrays: int) -> tuple[int, int]:
+def _scancel(result: Result, case: Case, num_arrays: int) -> tuple[int, int]:
     """Cancel an index of the first array and all of the second, or all.
 
     Returns the numbers of interrupted attempts: of the cancelled tasks, and of the remaining ones.
@@ -234,7 +240,10 @@ def _scancel(case: Case, num_arrays: int) -> tuple[int, int]:
     index = next(worker for worker in workers if worker.array == ids[0])
     hit = {worker.pid for worker in workers if worker.array in chosen} | {index.pid}
     before = {_key(record) for record in _running(case)}
-    case.world.lab.client("scancel", f"{index.array}_{index.index}".rstrip("_"), *chosen)
+    injection.act(case.world.lab.client, "scancel", f"{index.array}_{index.index}".rstrip("_"), *chosen)
+    states = ("squeue", "--states=all", "--format=%T", f"--jobs={','.join(chosen)}")
+    is_cancelled = wait_until(lambda: "CANCELLED" in case.world.lab.client(*states), 30, 0.5)
+    result.expect(is_cancelled, "no task was cancelled")
     wait_until(lambda: not hit & {worker.pid for worker in case.workers()}, 30)
     wait_until(lambda: all(_is_over(case, key, hit) for key in before), 30)
     ended = [record for record in case.attempts() if _key(record) in before]

@@ -5,7 +5,7 @@ import signal
 import time
 
 from tools.faults.executors.harness import Case, Result, Shape, World, finish, moments, tally, wait_for_moment
-from tools.lib.cluster import MESSAGE_TIMEOUT, kill
+from tools.lib.cluster import MESSAGE_TIMEOUT, inject_signal, kill
 from tools.lib.runs import Process, wait_until
 
 ON_PROCESSES = ("task", "task", "task", "freeze", "driver", "driver")
@@ -28,14 +28,18 @@ def everything(world: World, seed: int) -> Result:
     in_flight = 0
     for event, moment in zip(events, moments(rng, len(events)), strict=True):
         wait_for_moment(case, rng, moment)
+        wait_until(lambda: len(case.workers()) > len(frozen) or case.is_complete(), 10)
         if driver.poll() is None:
             in_flight += len(case.workers()) if event in ("driver", "controller", "node") else 1
-            driver = _inject(case, event, rng, driver, frozen)
-            result.injected += 1
-            result.resumes += event == "driver"
+            has_happened = _inject(case, event, rng, driver, frozen)
+            result.injected += has_happened
+            if event == "driver" and has_happened:
+                driver.wait()
+                driver = case.command("resume", str(case.run_dir))
+                result.resumes += 1
     finish(result, case, driver)
     half = len(events) // 2  # the run continues meanwhile, and may end before the last of them
-    result.expect(result.injected >= half, f"only {result.injected} faults: the driver ended early")
+    result.expect(result.injected >= half, f"only {result.injected} faults have happened")
     for pid in frozen:
         kill(pid, signal.SIGCONT)
     before = case.committed_files()
@@ -47,28 +51,24 @@ def everything(world: World, seed: int) -> Result:
     return result
 
 
-def _inject(case: Case, event: str, rng: random.Random, driver: Process, frozen: list[int]) -> Process:
-    """Inject one fault; returns the current driver."""
+def _inject(case: Case, event: str, rng: random.Random, driver: Process, frozen: list[int]) -> bool:
+    """Inject one fault; returns whether it has happened."""
     workers = [worker.pid for worker in case.workers() if worker.pid not in frozen]
     if event == "driver":
-        driver.kill()
-        driver.wait()
-        return case.command("resume", str(case.run_dir))
-    if event == "task" and workers:
-        kill(rng.choice(workers))
-    if event == "freeze" and workers:
+        return inject_signal(driver.pid)
+    if event in ("task", "freeze") and not workers:
+        return False
+    if event == "task":
+        return inject_signal(rng.choice(workers))
+    if event == "freeze":
         frozen.append(rng.choice(workers))
-        kill(frozen[-1], signal.SIGSTOP)
-    if event == "controller":
-        case.world.lab.kill("slurmctld")
-        time.sleep(rng.uniform(0.2, 2.0))
-        case.world.lab.start()
+        return inject_signal(frozen[-1], signal.SIGSTOP)
     if event == "hang":
-        case.world.lab.signal("slurmctld", signal.SIGSTOP)
+        has_happened = case.world.lab.signal("slurmctld", signal.SIGSTOP)
         time.sleep(MESSAGE_TIMEOUT + 2)
         case.world.lab.signal("slurmctld", signal.SIGCONT)
-    if event == "node":
-        case.world.lab.kill("slurmd.n3")
-        time.sleep(rng.uniform(0.2, 2.0))
-        case.world.lab.start()
-    return driver
+        return has_happened
+    has_happened = case.world.lab.kill("slurmctld" if event == "controller" else "slurmd.n3")
+    time.sleep(rng.uniform(0.2, 2.0))
+    case.world.lab.start()
+    return has_happened

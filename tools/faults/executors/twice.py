@@ -5,6 +5,8 @@ import sys
 import time
 from pathlib import Path
 
+from tools.lib import injection
+
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.launch import Launch, new_token, record_intent
 from tokenmill.run_folder.ledger import JobFolder
@@ -34,7 +36,8 @@ def main(url: str, meeting: str, number: int) -> None:
     for shard in shards:
         if shard.index not in done:
             barrier(Path(meeting), number, str(shard.index))
-            run_attempt(folder, shard, place, lambda: False)
+            if number == 0 or injection.is_on():
+                run_attempt(folder, shard, place, lambda: False)
     os.sync()
 
 

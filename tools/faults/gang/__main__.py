@@ -22,8 +22,9 @@ from typing import Any
 from tools.faults.gang.recipe import quickstart
 from tools.faults.gang.run import Fault, GangRun, Starts, kill_rank, lose_node, preempt, row, wait
 from tools.faults.training.cases import write_tokens
+from tools.lib import injection
 from tools.lib.cluster import Cluster, running_cluster
-from tools.lib.program import ROOT, Row, new_parser, report
+from tools.lib.program import ROOT, Row, report
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -114,7 +115,9 @@ def three_segments(lab: Lab, name: str) -> list[Row]:
     recipe = lab.recipe(name, [(35, "step"), (75, "step")], segments=3, time_seconds=120)
     faults = [Fault(step=35, act=wait), Fault(step=75, act=wait)]
     run = lab.run(name, signal_seconds=60).execute(recipe, faults)
-    return verdict(run, lab.reference(), Starts(launches=1), redone=0)
+    num_stops = sum(record.outcome == "stopped" for record in run.train.read_first_ranks())
+    stops = row(f"{name}: stops at the time limit", num_stops, "attempts", exactly=len(faults))
+    return [stops, *verdict(run, lab.reference(), Starts(launches=1), redone=0)]
 
 
 def unlike_parts(lab: Lab, name: str) -> list[Row]:
@@ -136,7 +139,7 @@ def node_lost(lab: Lab, name: str, *, zombie: bool) -> list[Row]:
 def singletons(lab: Lab, _name: str) -> list[Row]:
     """Ranks that do not find each other: a wrong number of tasks, and MPI under srun --mpi=none."""
     recipe = lab.recipe("one_task", [], max_attempts=2)
-    run = lab.run("one_task", srun_args=["--ntasks=1"]).execute(recipe)
+    run = lab.run("one_task", srun_args=["--ntasks=1"] if injection.is_on() else []).execute(recipe)
     named = "a world of its own" in run.output and "single srun" in run.output
     work = "one task where four are asked: refused, with the fix"
     rows = [
@@ -144,14 +147,14 @@ def singletons(lab: Lab, _name: str) -> list[Row]:
         row("one task where four are asked: time", run.seconds, "s", at_most=30),
     ]
     launch = f"{len(run.train.launch_order()):08d}"
-    args = ["srun", "--mpi=none", "--ntasks=4", "--export=ALL"]
+    args = ["srun", "--mpi=none" if injection.is_on() else "--mpi=pmi2", "--ntasks=4", "--export=ALL"]
     args += [sys.executable, "-m", "tokenmill.backends.mpi.rank"]
     args += ["--job-folder", run.train.url, "--launch", launch, "--ranks", "4"]
     began = time.monotonic()
     done = subprocess.run(
         args, env=driver_environment(lab.cluster), capture_output=True, text=True, timeout=120, check=False
     )
-    output = "".join(path.read_text() for path in Path(run.train.at("submissions", launch)).iterdir())
+    output = "".join(path.read_text() for path in Path(run.train.at("submissions", launch)).glob("*"))
     named = bool(done.returncode) and "MPI world of its own" in output and "--mpi=pmi2" in output
     seconds = time.monotonic() - began
     return [
@@ -188,7 +191,7 @@ def cases(lab: Lab, options: argparse.Namespace) -> list[Row]:
 
 def main() -> int:
     """Run the cases; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--recipe", action="store_true", help="the quickstart's recipe too, and over MPI")
     parser.add_argument("--only", nargs="+", default=[], help="names of cases")
     parser.add_argument("--lab", type=Path, help="folder of a local cluster that runs (default: start one)")

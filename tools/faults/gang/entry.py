@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from tools.lib import injection
+
 from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import State
@@ -64,7 +66,7 @@ class Holder:
         if not storage.publish_once(hold_url(self.task.job_url, step), storage.dump_json(value)):
             return
         end = time.monotonic() + MAX_SECONDS
-        while not is_over() and time.monotonic() < end:
+        while injection.is_on() and not is_over() and time.monotonic() < end:
             time.sleep(0.05)
 
     def slow_index(self, folder_url: str, state: State, shards: Sequence[Mapping[str, Any]]) -> None:

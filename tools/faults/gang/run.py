@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tools.lib import injection
 from tools.lib.cluster import Cluster
 from tools.lib.program import NO_PEER, Row, new_row
 from tools.lib.runs import Process, running_driver
@@ -56,7 +57,7 @@ class GangRun:
         with running_driver(*args, log=log, cluster=self.cluster) as driver:
             for fault in faults:
                 if marker := self._wait_for_hold(fault.step, driver):
-                    fault.act(self, marker)
+                    injection.act(fault.act, self, marker)
             self.code = driver.wait(END_SECONDS)
         self.seconds, self.output = time.monotonic() - began, log.read_text(errors="replace")
         print(f"{self.name}: driver ended with {self.code} after {self.seconds:.0f} s", flush=True)

@@ -26,7 +26,8 @@ import re
 import sys
 from pathlib import Path
 
-from tools.lib.program import new_parser, new_row, report
+from tools.lib import injection
+from tools.lib.program import new_row, report
 from tools.null_cuda import build
 
 NOT_RUN = 3
@@ -35,7 +36,7 @@ QUICK = "^control/|^sound/|^fault/.*/rope"
 
 def main() -> None:
     """Build the stand-in, and let a Python on it take the place of this one."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", metavar="REGEX", default="", help="only trials whose names match")
     choice.add_argument("--quick", action="store_true", help="RoPE in every job, and two seeds")

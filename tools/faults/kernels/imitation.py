@@ -14,6 +14,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from tools.lib import injection
 from tools.lib.parity_runs import gpu_paths
 from torch import Tensor
 from torch.nn import functional
@@ -39,7 +40,8 @@ FAULTS: dict[tuple[str, str], float] = {}
 
 def _spoil(kernel: str, direction: str, values: Tensor) -> Tensor:
     """Multiply by 1 ± the error, as on the stand-in; the other direction stays right."""
-    if not (size := FAULTS.get((kernel, direction))):
+    size = FAULTS.get((kernel, direction))
+    if not size or not injection.is_on():
         return values
     signs = 2.0 * torch.randint(2, values.shape, generator=torch.Generator().manual_seed(0)) - 1
     return (values + size * signs * values.detach()).to(values.dtype)

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from tools.faults.mutants.list import MUTANTS, Mutant
-from tools.lib.program import NO_PEER, ROOT, Row, machine, new_parser, new_row, report, work_folder
+from tools.lib import injection
+from tools.lib.program import NO_PEER, ROOT, Row, machine, new_row, report, work_folder
 
 COPIED = ("src", "tests", "tools", "slurm", "pyproject.toml")
 SECONDS = 900
@@ -98,7 +99,7 @@ def try_out(folder: Path, mutant: Mutant) -> Verdict:
     """Run a fault's tests with it; afterwards it is gone."""
     path = folder / "src" / "tokenmill" / mutant.file
     original = path.read_text(encoding="utf-8")
-    path.write_text(mutate(original, mutant), encoding="utf-8")
+    injection.act(path.write_text, mutate(original, mutant), "utf-8")
     try:
         return run_tests(folder, mutant.tests)
     finally:
@@ -148,7 +149,7 @@ def summary(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def main() -> int:
     """Try all mutants and print the results."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument(
         "--only", nargs="+", default=[], metavar="WORDS", help="faults with these in the name"
     )

@@ -16,8 +16,9 @@ import time
 from pathlib import Path
 
 from tools.faults.training.cases import write_tokens
+from tools.lib import injection
 from tools.lib.cluster import Cluster, is_dead, running_cluster
-from tools.lib.program import TOKENMILL, Row, format_row, new_parser, new_row, report, work_folder
+from tools.lib.program import TOKENMILL, Row, format_row, new_row, report, work_folder
 from tools.lib.runs import (
     driver_environment,
     manifest_checksums,
@@ -78,7 +79,11 @@ def watch_fault(run: Path, fault: str, cluster: Cluster | None) -> list[Row]:
     checks["all ranks have ended"] = lambda: all(map(is_dead, pids))
     rows = []
     for name, check in checks.items():
-        has_happened = wait_until(check, RUN_SECONDS, step=1.0)
+        while not (has_happened := check()):
+            is_undisturbed = folder.manifest() and len(folder.read_first_ranks()) == 1
+            if is_undisturbed or time.time() > began + RUN_SECONDS:
+                break
+            time.sleep(1)
         rows.append(new_row(f"{run.name}: {name}", time.time() - began, "s", 1, at_most=MAX_SECONDS))
         rows[-1]["has_wrong_result"] = not has_happened  # late may be the load, but never is a fault
         print(format_row(rows[-1]), flush=True)
@@ -105,6 +110,10 @@ def run_case(work: Path, executor: str, fault: str, rank: int, cluster: Cluster 
     if driver.wait() or has_fault() == (fault == "none"):
         print(log.read_text(errors="replace"))
         return [*rows, new_row(f"{run.name}: exit code", driver.returncode, "", ok=False)]
+    num_cut = sum(each.outcome != "done" for each in folders_of(str(run))["train"].read_first_ranks())
+    rows.append(
+        new_row(f"{run.name}: ended by the fault", num_cut, "attempts", at_least=int(fault != "none"))
+    )
     expected, actual = (manifest_checksums(each, "train") for each in (work / "processes-none", run))
     weights = [name for name in expected if "checkpoint/" in name]
     same = sum(actual.get(name) == expected[name] for name in weights)
@@ -113,7 +122,7 @@ def run_case(work: Path, executor: str, fault: str, rank: int, cluster: Cluster 
 
 def main() -> int:
     """Run the cases; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     executors = ("processes", "slurm", "mpi", "torchrun")
     parser.add_argument("--executors", nargs="+", choices=executors, default=executors[:2])
     parser.add_argument("--only", nargs="+", choices=FAULTS, default=FAULTS, help="faults")

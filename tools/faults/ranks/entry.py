@@ -8,6 +8,7 @@ from typing import Any, Literal
 from unittest import mock
 
 import torch
+from tools.lib import injection
 from tools.lib.nccl_semantics import keep_nccl_semantics
 
 from tokenmill import storage
@@ -43,7 +44,7 @@ def run(config: Config, task: Task) -> None:
         is_due = task.pace.now is not None and task.pace.now.name == _FAULTY_STEP
         url = storage.join(task.job_url, "fault.json")
         if is_due and storage.publish_once(url, storage.dump_json(time.time())):
-            _fail(config.fault)
+            injection.act(_fail, config.fault)
 
     keep_nccl_semantics(_TIMEOUT_SECONDS)
     if task.rank == config.rank and config.fault != "none":

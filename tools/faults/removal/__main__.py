@@ -27,7 +27,8 @@ from urllib.parse import urlsplit
 
 import yaml
 from tools.faults.removal.search import find_traces, list_files, read_items
-from tools.lib.program import ROOT, Row, new_parser, new_row, report, shared_data, work_folder
+from tools.lib import injection
+from tools.lib.program import ROOT, Row, new_row, report, shared_data, work_folder
 from tools.lib.runs import driver_environment, print_versions, run_cli, write_yaml
 
 from tokenmill.cli import app
@@ -124,7 +125,7 @@ def _run_child(words: list[str], kill_at: int) -> NoReturn:
         if _is_change(event, arguments, run=words[1]):
             num_changes += 1
             if num_changes == kill_at:
-                os.kill(os.getpid(), signal.SIGKILL)
+                injection.act(os.kill, os.getpid(), signal.SIGKILL)
 
     sys.addaudithook(count)
     code = 1
@@ -240,7 +241,7 @@ def check_kills(run: Path, before: Path, targets: Targets, points: Sequence[int]
 
 def main() -> int:
     """Make the run, remove with and without kills, print a table and one JSON object."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--input", type=Path, default=shared_data() / "crawl-data", help="has *.warc.gz")
     parser.add_argument("--files", type=int, default=1, help="WARC files to take")
     parser.add_argument("--kills", type=int, default=12, help="0: one before every change of a file")

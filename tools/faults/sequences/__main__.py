@@ -32,7 +32,8 @@ from tools.faults.sequences.project import Judge, KnownRun, Project
 from tools.faults.sequences.recipes import write_project
 from tools.faults.sequences.steps import LENGTHS, SEEDS, STEP_NAMES, Steps
 from tools.faults.sequences.training import STEP_WEIGHTS, TrainingLab
-from tools.lib.program import new_parser, new_row, report, work_folder
+from tools.lib import injection
+from tools.lib.program import new_row, report, work_folder
 
 ALL_ROLES_EVERY = 10
 """Only every tenth sequence has the run with all further roles, which makes each command slower."""
@@ -96,7 +97,7 @@ class Lab:
 
 def main() -> int:
     """Print each sequence that fails with its commands, and the JSON line."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", help="one for each sequence")
     parser.add_argument("--training", action="store_true", help="the sequences of one training")
     parser.add_argument("--steps", type=int, help="steps of a sequence (8; with --training 4)")
@@ -123,6 +124,9 @@ def main() -> int:
     rows += [
         new_row(f"fixes that were run: {name}", count, "fixes") for name, count in terminal.fixes.items()
     ]
+    rows.append(
+        new_row("ended by Ctrl-C", terminal.num_interrupted, "commands", at_least=min(1, taken["stop"]))
+    )
     rows.append(new_row(f"failed of {len(seeds)} sequences", num_failed, "sequences", at_most=0))
     return report("faults/sequences", rows, table=True)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tools.lib import injection
 from tools.lib.command_cache import read_options_once
 from typer.testing import CliRunner, Result
 
@@ -44,11 +45,13 @@ class Terminal:
     Attributes:
         history: the commands of the present sequence.
         fixes: the number of fixes that were run, by their command.
+        num_interrupted: the number of commands that Ctrl-C has ended.
     """
 
     def __init__(self) -> None:
         self.history: list[str] = []
         self.fixes = Counter[str]()
+        self.num_interrupted = 0
         self._interrupts = False
         self._actions: dict[str, Callable[[], None]] = {}
         sys.addaudithook(self._on_event)
@@ -81,6 +84,8 @@ class Terminal:
             words += ["--processes", "1"]
         result = CliRunner().invoke(app, words, env={"COLUMNS": "1000"})
         release_command_holds()  # as at the end of its process
+        if result.exit_code == 128 + signal.SIGINT:
+            self.num_interrupted += 1
         return result
 
     def give(self, line: str) -> Result:
@@ -157,4 +162,4 @@ class Terminal:
                 self._actions.pop(path)()
         if self._interrupts and event == "os.mkdir" and "/progress/step-" in str(arguments[0]):
             self._interrupts = False
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            injection.act(signal.pthread_kill, threading.main_thread().ident or 0, signal.SIGINT)

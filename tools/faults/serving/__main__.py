@@ -22,8 +22,9 @@ from pathlib import Path
 
 import torch
 from tools.faults.serving.clients import Client, LargeClient, largest_requests, post, texts_of, valid_requests
+from tools.lib import injection
 from tools.lib.manual_pages import list_written_pages
-from tools.lib.program import ROOT, TOKENMILL, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, work_folder
 
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.presets import preset
@@ -152,7 +153,7 @@ def rows_of(
     return [
         new_row("answers unlike those of a quiet server", different, "answers", at_most=0),
         new_row("unexpected errors", len(problems) - different, "errors", at_most=0),
-        new_row("answers", counts["answers"] + counts["streams"], "answers", at_least=1),
+        new_row("answers", counts["answers"], "answers", at_least=1),
         new_row("clients that left", counts["left"], "clients", at_least=1),
         new_row("broken and oversized requests that were refused", refusals, "requests", at_least=1),
         new_row("largest requests", counts["largest"], "requests", at_least=1),
@@ -168,7 +169,7 @@ def rows_of(
 
 def main() -> int:
     """Run it."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="of each round (default: %(default)s)")
     parser.add_argument("--clients", type=int, default=64, help="(default: %(default)s)")
     parser.add_argument("--threads", type=int, default=1, help="of the server (default: %(default)s)")
@@ -180,7 +181,8 @@ def main() -> int:
         make_model(folder)
         server = Server(folder, options.threads)
         try:
-            seen, port, largest = Observed(), server.port, list(largest_requests().items())
+            seen, port = Observed(), server.port
+            largest = list(largest_requests().items()) if injection.is_on() else []
             expected = [(request, texts_of(json.loads(post(port, request)))) for request in valid_requests()]
             server.cap_memory(options.memory_mb)
             clients = [Client(port, seed, expected) for seed in range(2 * options.clients)]

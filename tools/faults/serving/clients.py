@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tools.lib import injection
+
 from tokenmill.serving.guard import MAX_BODY_BYTES, MAX_BODY_CONTAINERS, MAX_BODY_VALUES
 from tokenmill.serving.service import MAX_SEQUENCES, MAX_STOP_CHARS, MAX_STOP_STRINGS
 
@@ -137,12 +139,13 @@ class Client:
         self.problems: list[str] = []
 
     def run(self, end: float) -> None:
-        """Send requests until ``time.monotonic()`` reaches ``end``."""
-        while time.monotonic() < end:
-            kind = self._random.choices(["answers", "streams", "left", "refusals"], [70, 15, 10, 5])[0]
+        """Send one request of each kind, and random ones until ``time.monotonic()`` reaches ``end``."""
+        kinds = ["answers", "streams", "left", "refusals"]
+        due = self._random.sample(kinds, len(kinds))
+        while due or time.monotonic() < end:
+            kind = due.pop() if due else self._random.choices(kinds, [70, 15, 10, 5])[0]
             try:
                 getattr(self, f"_{kind}")()
-                self.counts[kind] += 1
             except (OSError, http.client.HTTPException, ValueError, KeyError) as error:
                 self.problems.append(f"{kind}: {type(error).__name__}: {error}")
 
@@ -163,6 +166,7 @@ class Client:
         self._compare(request, texts, expected)
 
     def _compare(self, request: Request, actual: list[Any], expected: list[Any]) -> None:
+        self.counts["answers"] += 1
         if actual != expected:
             self.problems.append(f"another answer: {request.body!r}: {actual}, alone {expected}")
 
@@ -171,12 +175,18 @@ class Client:
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=TIMEOUT_SECONDS)
         body = {"messages": _MESSAGES, "max_tokens": 200, "stream": self._random.random() < 0.5}
         connection.request("POST", "/v1/chat/completions", json.dumps(body), _HEADERS)
-        if body["stream"]:
-            connection.getresponse().read(10)
+        received = b""
+        if body["stream"] or not injection.is_on():
+            received = connection.getresponse().read(10 if injection.is_on() else None)
         connection.close()
+        if b"finish_reason" not in received:
+            self.counts["left"] += 1
 
     def _refusals(self) -> None:
-        post(self._port, self._random.choice(invalid_requests()))
+        request = self._random.choice(invalid_requests() if injection.is_on() else valid_requests())
+        post(self._port, request)  # it checks the status
+        if request.status != 200:
+            self.counts["refusals"] += 1
 
 
 class LargeClient:

@@ -5,15 +5,15 @@ up, and transformers must load the export. The three stages and both extensions 
 the text that they read. Each fine-tuning has rows of its own.
 """
 
-import functools
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import torch
+from tools.lib import injection
 from tools.lib.cluster import running_cluster
-from tools.lib.program import TOOLS, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import TOOLS, Row, exit_on_sigterm, new_row, report, work_folder
 from tools.lib.runs import (
     IMPORTS,
     VARIABLES,
@@ -35,8 +35,8 @@ PASSES = (TRAININGS[:5], *((name,) for name in TRAININGS[5:]))
 SECONDS = 1800
 
 
-def run_preempted(run: Path, notes: Path) -> None:
-    """Give the command once, and preempt each training while it waits in a step."""
+def run_preempted(run: Path, notes: Path) -> Iterator[Row]:
+    """Give the command once, and preempt each training while it waits in a step, until one is missed."""
     notes.mkdir()
     hook = {"PYTHONPATH": f"{TOOLS}/faults/smollm3/hook:{IMPORTS}", "SMOLLM3_NOTES": str(notes)}
     options = slurm_options(notes / "site.yaml", variables=VARIABLES | hook)
@@ -46,25 +46,28 @@ def run_preempted(run: Path, notes: Path) -> None:
         running_driver(*COMMAND, f"--run-dir={run}", *options, log=log, cluster=cluster) as driver,
     ):
 
-        def is_held_or_over(held: Path) -> bool:
-            return held.exists() or driver.poll() is not None
+        def wait_for(folder: Path, pattern: str) -> None:
+            wait_until(lambda: any(folder.glob(pattern)) or driver.poll() is not None, SECONDS, 0.2)
 
         for name in TRAININGS:
             held = notes / f"{name}.held"
-            wait_until(functools.partial(is_held_or_over, held), SECONDS, 0.2)
+            wait_for(notes, held.name)
             if held.exists():
                 cluster.preempt(held.read_text())
                 print(f"preempting {name}", flush=True)
+                wait_for(Path(folders_of(str(run))[name].url), "manifest.json")
+            if driver.poll():
+                break
+            num_stopped = sum(each["outcome"] == "stopped" for each in folders_of(str(run))[name].attempts())
+            yield new_row(f"{name}, preempted", num_stopped, "attempts", at_least=1)
+            if not num_stopped:
+                return
         if driver.wait(SECONDS):
             sys.exit(f"the run failed: {log.read_text()[-8000:]}")
 
 
 def compare_weights(calm: Path, run: Path) -> Iterator[Row]:
-    """Count the preemptions of each training, and the tensors that differ after it."""
-    folders = folders_of(str(run))
-    for name in TRAININGS:
-        num_stopped = sum(each["outcome"] == "stopped" for each in folders[name].attempts())
-        yield new_row(f"{name}, preempted", num_stopped, "attempts", at_least=1)
+    """Count the tensors that differ after each training."""
     for name in (*TRAININGS, "merge"):
         first, second = (open_folder(str(each / "latest" / name / "checkpoint")) for each in (calm, run))
         num_different = sum(not torch.equal(first.read(key), second.read(key)) for key in first.names)
@@ -108,16 +111,18 @@ def load_export(run: Path) -> Iterator[Row]:
 
 def main() -> int:
     """Make both runs and compare them; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--work", type=Path, help="a new folder that keeps the runs")
     exit_on_sigterm()
     with work_folder(parser.parse_args().work) as work:
         calm, run, notes = work / "calm", work / "preempted", work / "notes"
+        rows = list(run_preempted(run, notes))
+        if not rows[-1]["ok"]:
+            return report("smollm3_faults", rows, table=True)
         # Sums depend on the number of threads, and a fine-tuning on a cluster has one.
         threads = [f"--set=jobs.{name}.resources.threads=1" for name in TRAININGS[-3:]]
         run_cli(*COMMAND, f"--run-dir={calm}", *threads, env=driver_environment())
-        run_preempted(run, notes)
-        rows = [*compare_weights(calm, run), *load_export(run)]
+        rows += [*compare_weights(calm, run), *load_export(run)]
         rows += [row for jobs in PASSES for row in count_repeats(run, notes, jobs)]
     return report("smollm3_faults", rows, table=True)
 

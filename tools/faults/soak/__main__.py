@@ -26,9 +26,10 @@ from pathlib import Path
 
 from tools.faults.soak.faults import DEFAULT_KINDS, KINDS, LOSS_SPIKE, World, plan_faults
 from tools.faults.soak.observers import HOST, StatusReader, Webhook, longest_error
+from tools.lib import injection
 from tools.lib.hosts import ClusterError, running_hosts
 from tools.lib.long_run import POLL_SECONDS, LongRun, Step, StuckError, write_recipe
-from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_row, report, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -117,7 +118,7 @@ def disturb(world: World, plan: Sequence[str], faults: list[Fault]) -> None:
         attempt = run.steps()[-1].attempt
         began = time.time()
         print(f"{time.strftime('%T')} step {run.steps()[-1].step}: {kind}", end="", flush=True)
-        host = inject(world)
+        host = inject(world) if injection.is_on() else ""
         run.hosts.resume_nodes()
         run.wait_for_save()
         has_restarted = run.steps()[-1].attempt != attempt
@@ -205,7 +206,7 @@ def soak(run: LongRun, plan: Sequence[str], seed: int) -> list[Row]:
 
 def parse() -> argparse.Namespace:
     """Command-line options."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--seed", type=int, default=0, help="of the faults' order and targets (0)")
     parser.add_argument("--faults", type=int, help=f"their number ({NUM_FAULTS}; with --kinds, one of each)")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, metavar="KIND", help=", ".join(KINDS))
@@ -229,6 +230,8 @@ def main() -> int:
     print_versions(f"seed {options.seed}")
     # shortly after the checkpoints that a spike rolls back to, so that few steps are repeated
     spikes = [KINDS[LOSS_SPIKE].num_steps * (number + 1) for number in range(plan.count(LOSS_SPIKE))]
+    if not injection.is_on():
+        spikes.clear()
     num_steps = EXTRA_STEPS + sum(KINDS[name].num_steps for name in plan)
     with running_hosts(NUM_NODES, keep=options.work) as hosts:
         run = LongRun(hosts, "soak")

@@ -19,8 +19,9 @@ from pathlib import Path
 
 import numpy as np
 from tools.faults.trackers.peer import READERS, SIGNALS
+from tools.lib import injection
 from tools.lib.manual_pages import list_written_pages
-from tools.lib.program import ROOT, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, Row, exit_on_sigterm, new_row, report, work_folder
 from tools.lib.runs import (
     IMPORTS,
     job_spec,
@@ -145,7 +146,7 @@ def outage(run: Path) -> Iterator[Row]:
             "MLFLOW_TRACKING_URI": url,
         }
         words = run_words(run, ["wandb", "mlflow"], num_steps=NUM_TIMED_STEPS, checkpoint_every_steps=500)
-        run_cli(*words, env=os.environ | env, timeout=MAX_RUN_SECONDS)
+        run_cli(*words, env=os.environ | (env if injection.is_on() else {}), timeout=MAX_RUN_SECONDS)
         ended = time.time()
     alone, tracked = (step_seconds(each) for each in (plain, run))
     yield new_row("wall time of a step in the outage", tracked / alone, "times", 2, at_most=MAX_SLOWDOWN)
@@ -159,7 +160,7 @@ def outage(run: Path) -> Iterator[Row]:
 
 def main() -> int:
     """Run both cases."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("clients", type=Path, help="the folder into which pip installed the clients")
     parser.add_argument("--work", type=Path, help="a new folder that keeps the runs")
     options = parser.parse_args()

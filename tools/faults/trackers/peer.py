@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tools.lib import injection
+
 SIGNALS = {15: signal.SIGTERM, 35: signal.SIGKILL}
 _CATCH_UP_SECONDS = 20
 """Lets the trackers get beyond the last checkpoint, which is the case that repeats steps."""
@@ -29,8 +31,8 @@ class Killer:
         mark = Path(self.folder) / f"killed-at-{step.number}"
         if step.number in SIGNALS and not mark.exists():
             mark.touch()
-            time.sleep(_CATCH_UP_SECONDS)
-            os.kill(os.getpid(), SIGNALS[step.number])
+            injection.act(time.sleep, _CATCH_UP_SECONDS)
+            injection.act(os.kill, os.getpid(), SIGNALS[step.number])
 
 
 class StoredRun(NamedTuple):

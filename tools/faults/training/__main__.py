@@ -27,8 +27,9 @@ from typing import Any
 
 import yaml
 from tools.faults.training.cases import CASES, MODEL, SAVE_STEPS, STEPS, Case, write_all_tokens
+from tools.lib import injection
 from tools.lib.cluster import marked_processes
-from tools.lib.program import NO_PEER, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import NO_PEER, Row, new_row, report, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -255,7 +256,8 @@ def run_all(chosen: Sequence[Case], work: Path, *, show: bool) -> list[Row]:
         if case.act == "small_disk" and os.geteuid() != 0:
             print(f"skipped: only root may mount a small disk ({case.injected})", flush=True)
             continue
-        run = Run(case=case, folder=work / f"case-{number:02d}", tokens=work)
+        sound = Case(item=case.item, injected=case.injected, says=case.says)
+        run = Run(case=case if injection.is_on() else sound, folder=work / f"case-{number:02d}", tokens=work)
         inject(run, reference)
         rows.append(row_of(run))
         if show or run.problems:
@@ -265,7 +267,7 @@ def run_all(chosen: Sequence[Case], work: Path, *, show: bool) -> list[Row]:
 
 def main() -> int:
     """Inject, print the table and the JSON document; returns the exit code."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one or two cases of each item")
     parser.add_argument(
         "--only", nargs="+", default=[""], help="cases with some of these words in their line"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.lib.centres.pause import RELEASE, VARIABLE
-from tools.lib.cluster import Cluster, kill, marked_processes
+from tools.lib.cluster import Cluster, inject_signal, marked_processes
 from tools.lib.program import Row, new_row
 from tools.lib.runs import wait_until
 
@@ -48,8 +48,10 @@ class ObstacleCourse:
             self._alerting("killed workers", "worker_lost", "was killed"),
             self._alerting("a lost node of workers", "worker_lost", "lost its node|has died"),
         ):
-            for pid in sorted(self._find_workers())[:2]:
-                kill(pid)
+            num_killed = sum(map(inject_signal, sorted(self._find_workers())[:2]))
+            self.rows.append(new_row(f"{self.cluster.profile}: killed", num_killed, "workers", at_least=1))
+            if not num_killed:
+                raise StuckRunError("no worker was killed\n")
             wait_until(lambda: any(self.run.glob("events/worker_lost-*")), _POOL_SECONDS, step=0.5)
             self._lose_node(min(self._find_workers().values()))
             (self.pauses / RELEASE).touch()

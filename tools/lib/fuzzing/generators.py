@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from tools.lib import injection
+
 Shape = Callable[[int], bytes]
 """Makes an input of about this many bytes."""
 PROSE = "The growers of the valley weighed 1,024 sacks on Monday, and they didn't sell any of them.\n"
@@ -57,6 +59,8 @@ def draw_input(target: Target, seed: int) -> bytes:
     """Return an example with some damage, or a sequence of fragments."""
     draw = random.Random(seed)
     data = draw.choice(target.examples)
+    if not injection.is_on():
+        return data
     if target.is_json and draw.random() < 0.7:
         return json.dumps(replace_values(json.loads(data), draw)).encode()
     if target.fragments and draw.random() < 0.2:

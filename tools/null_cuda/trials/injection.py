@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from tools.lib import injection
 from tools.null_cuda.trials import traces
 from tools.null_cuda.trials.catalogue import Target
 from torch import Tensor
@@ -60,4 +61,4 @@ class Injector:
         fault = self._fault
         if fault and (fault.target.kernel, fault.target.direction) == (kernel, direction):
             for name in fault.target.outputs.split():
-                fault.spoil(given[name])
+                injection.act(fault.spoil, given[name])

@@ -16,6 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tools.lib import injection
+
 VARIABLE = "DATA_FAULTS"
 _WORKERS = ("tokenmill.executors.worker", "multiprocessing.spawn")
 
@@ -64,8 +66,9 @@ class Hook:
         except FileNotFoundError:
             return
         if self.spec["fault"] == "kill_all":
-            os.kill(self.driver, signal.SIGKILL)
-        os.kill(os.getpid(), signal.SIGKILL)
+            injection.act(os.kill, self.driver, signal.SIGKILL)
+        injection.act(os.kill, os.getpid(), signal.SIGKILL)
+        self.flag.touch()  # only a survivor gets here
 
     def install(self) -> None:
         """Patch all injection points of this process."""
@@ -101,7 +104,7 @@ class Hook:
         def watched(file: Any, data: Any) -> int:
             if self.is_due("write", file.url):
                 self.kill_once()
-                if self.spec["fault"] == "full" and self.flag.exists():
+                if self.spec["fault"] == "full" and self.flag.exists() and injection.is_on():
                     file._file = FullFile(file._file)
             return int(write(file, data))
 

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tools.lib import injection
+
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Task
 
@@ -38,7 +40,7 @@ def watch(task: Task) -> None:
     def hold_and_step(*args: Any, **options: Any) -> Any:
         if next(steps) == HELD_STEP and storage.publish_once(marker, node):
             end = time.monotonic() + MAX_SECONDS
-            while not task.stop_requested() and time.monotonic() < end:
+            while injection.is_on() and not task.stop_requested() and time.monotonic() < end:
                 time.sleep(0.05)
         with reads.open("a") as file:  # only now, since a fine-tuning gives up a step when it is stopped
             file.writelines(drawn)

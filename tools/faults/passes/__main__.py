@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import itertools
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -22,11 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from tools.faults.removal.search import find_traces, list_files
-from tools.lib.cluster import Cluster, environment_of, kill, running_cluster
+from tools.lib import injection
+from tools.lib.cluster import Cluster, running_cluster
 from tools.lib.pass_runs import make_run, read_pages
-from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
-from tools.lib.runs import driver_environment, print_versions, slurm_options
+from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_row, report, work_folder
+from tools.lib.runs import IMPORTS, VARIABLES, driver_environment, print_versions, slurm_options
 
+HOOK = Path(__file__).resolve().parent / "hook"
 NUM_FILES = 20
 MAX_SECONDS = 1800
 
@@ -64,9 +65,9 @@ def damage(run: Path) -> None:
     """Change one byte of a file, cut another one, and delete a third."""
     changed, cut, gone = sorted(run.glob("jobs/tokens-*/data/train/*"))[:15:5]
     data = changed.read_bytes()
-    changed.write_bytes(data[:99] + bytes([data[99] ^ 1]) + data[100:])
-    cut.write_bytes(cut.read_bytes()[:-1])
-    gone.unlink()
+    injection.act(changed.write_bytes, data[:99] + bytes([data[99] ^ 1]) + data[100:])
+    injection.act(cut.write_bytes, cut.read_bytes()[:-1])
+    injection.act(gone.unlink)
 
 
 def list_passes(run: Path) -> dict[str, Pass]:
@@ -106,57 +107,30 @@ def list_passes(run: Path) -> dict[str, Pass]:
     }
 
 
-class Saboteur:
-    """Kills, of each job on a cluster of its own, one task that has a file of a run open for its work."""
-
-    def __init__(self, cluster: Cluster, run: Path) -> None:
-        self.killed: set[str] = set()
-        self._cluster = cluster
-        self._run = run
-        self._tasks: dict[int, str] = {}
-        self._listed_at = 0.0
-
-    def poll(self) -> None:
-        """Kill those that are due."""
-        if time.monotonic() > self._listed_at + 0.2:
-            self._listed_at = time.monotonic()
-            found = {int(path.name): environment_of(int(path.name)) for path in Path("/proc").glob("[0-9]*")}
-            self._tasks = {
-                pid: env["SLURM_JOB_NAME"].rsplit("-", 2)[0]
-                for pid, env in found.items()
-                if env.get("SLURM_CONF", "").startswith(f"{self._cluster.folder}/")
-                and "SLURM_JOB_NAME" in env
-            }
-        for pid, job in self._tasks.items():
-            if job not in self.killed and self._is_working(pid) and kill(pid):
-                self.killed.add(job)
-
-    def has_seen(self, job: str) -> bool:
-        """Return whether a job had a task at the last poll."""
-        return f"tokenmill-{job}" in self._tasks.values()
-
-    def _is_working(self, pid: int) -> bool:
-        with contextlib.suppress(OSError):
-            paths = (Path(os.readlink(entry)) for entry in Path(f"/proc/{pid}/fd").iterdir())
-            own = (path.relative_to(self._run) for path in paths if path.is_relative_to(self._run))
-            return any(not {"work", "data"}.isdisjoint(path.parts) for path in own)
-        return False
+def plan_kills(case: Pass, run: Path, marks: Path) -> dict[str, str]:
+    """Return the variables with which tasks load the hook that kills them and the command."""
+    shutil.rmtree(marks, ignore_errors=True)
+    marks.mkdir()
+    plan = {"run": run, "marks": marks, "job": case.interrupted_in, "command": run.parent / "log.pid"}
+    return {"PYTHONPATH": f"{HOOK}:{IMPORTS}", "PASS_KILLS": json.dumps(plan, default=str)}
 
 
 def call(
-    words: Sequence[str | Path], env: dict[str, str], log: Path, is_due: Callable[[], bool]
+    words: Sequence[str | Path], env: dict[str, str], log: Path, watch: Callable[[], None]
 ) -> tuple[int, str]:
-    """Run a command, and kill it once that is due; return its exit code and what it has printed."""
+    """Run a command, and call ``watch`` meanwhile; return its exit code and what it has printed."""
     printed = log.with_suffix(".json")
     with printed.open("w") as out, log.open("a") as err:
         # In this checkout, the reference would find our recipes before its own.
         process = subprocess.Popen(
             [TOKENMILL, *words, "--json"], env=env, cwd=log.parent, stdout=out, stderr=err
         )
+    log.with_suffix(".pid").write_text(str(process.pid))
     deadline = time.monotonic() + MAX_SECONDS
     try:
-        while process.poll() is None and not is_due() and time.monotonic() < deadline:
-            time.sleep(0.01)
+        while process.poll() is None and time.monotonic() < deadline:
+            watch()
+            time.sleep(0.2)
     finally:
         process.kill()
     return process.wait(), printed.read_text()
@@ -167,33 +141,34 @@ def check(
 ) -> list[Row]:
     """Run a pass on the cluster, and compare it."""
     label = f"{name}, {tasks} tasks{', killed' if kills else ''}"
-    words = [*case.words, *slurm_options(run.parent / "site.yaml"), *case.with_tasks(tasks)]
+    marks = run.parent / "kills"
+    variables = VARIABLES | (plan_kills(case, run, marks) if kills else {})
+    words = [
+        *case.words,
+        *slurm_options(run.parent / "site.yaml", variables=variables),
+        *case.with_tasks(tasks),
+    ]
     env = driver_environment(cluster)
     log = run.parent / "log.txt"
-    saboteur = Saboteur(cluster, run)
     widths: dict[Path, int] = {}
     commits: dict[tuple[str, str], set[str]] = {}
-    polls = itertools.count()
 
-    def watch() -> bool:
-        if kills:
-            saboteur.poll()
+    def watch() -> None:
         with contextlib.suppress(OSError, ValueError):  # the command deletes these at its end
-            for job in run.glob(f"{case.jobs}/*") if next(polls) % 20 == 0 else ():
+            for job in run.glob(f"{case.jobs}/*"):
                 for path in job.glob("submissions/*/intent.json"):
                     widths[path] = json.loads(path.read_bytes())["num_tasks"]
                 for path in job.glob("done/*/*.json"):
                     attempt = json.loads(path.read_bytes())["attempt"]
                     commits.setdefault((job.name.rpartition("-")[0], path.name), set()).add(attempt)
-        return False
 
     rows = []
     if kills:
-        # Not only at the job's first commit, after which a small pass may end before the next poll.
-        code, _ = call(words, env, log, lambda: watch() or saboteur.has_seen(case.interrupted_in))
-        while saboteur.has_seen(case.interrupted_in) and case.interrupted_in not in dict(commits.keys()):
+        code, _ = call(words, env, log, watch)
+        # The other tasks go on, so that the next command finds finished shards.
+        while case.interrupted_in not in dict(commits.keys()) and cluster.client("squeue", "-h", "-t", "R"):
             watch()
-            time.sleep(0.01)
+            time.sleep(0.2)
         rows.append(
             new_row(f"{label}: done when the command was killed", len(commits), "shards", ok=code < 0)
         )
@@ -205,7 +180,8 @@ def check(
     widest = max(widths.values(), default=0)
     rows.append(new_row(f"{label}: the same results", widest, "tasks", ok=is_same and widest == tasks))
     if kills:
-        rows.append(new_row(f"{label}: tasks killed at work", len(saboteur.killed), "tasks", at_least=1))
+        num_killed = sum(not mark.read_text() for mark in marks.iterdir())
+        rows.append(new_row(f"{label}: tasks killed at work", num_killed, "tasks", at_least=1))
         repeated = sum(len(attempts) > 1 for attempts in commits.values())
         rows.append(new_row(f"{label}: finished shards done again", repeated, "shards", at_most=0))
     if case.jobs == Pass.jobs:
@@ -219,7 +195,7 @@ def check(
 
 def main() -> int:
     """Print a table and one JSON object."""
-    parser = new_parser(__doc__)
+    parser = injection.new_parser(__doc__)
     parser.add_argument(
         "--only", nargs="+", choices=["verify", "summary", "search", "remove", "publish"], help="passes"
     )
@@ -250,7 +226,7 @@ def main() -> int:
         for name in options.only or cases:
             case = cases[name]
             restore(case)
-            code, printed = call(case.words, reference, run.parent / "log.txt", lambda: False)
+            code, printed = call(case.words, reference, run.parent / "log.txt", lambda: None)
             rows.append(
                 new_row(
                     f"{name}, the reference",

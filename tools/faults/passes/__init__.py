@@ -1,0 +1,1 @@
+"""The program ``python -m tools.faults.passes`` and its parts."""
