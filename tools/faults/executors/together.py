@@ -19,15 +19,19 @@ def everything(world: World, seed: int) -> Result:
     events = list(ON_SLURM if slurm else ON_PROCESSES) * (1 if world.small else 2)
     rng.shuffle(events)
     result = Result(row=21, fault="tasks, drivers, daemons, in one run", seed=seed)
-    shards = 60 if world.small else 240  # tasks continue while a controller hangs
+    shards = 60 if world.small else 240
     seconds = 2.0 if slurm else 0.8
     shape = Shape(shards=shards, tasks=16 if slurm else 4, seconds=seconds, lease_seconds=3.0)
-    case = world.case("together", shape)
+    case = world.case("together", shape, is_held=True)
+    last_moment = 1 - 2.5 * shape.tasks / shards  # tasks may finish two more shards before they are held
     driver = case.start()
     frozen: list[int] = []
     in_flight = 0
     for event, moment in zip(events, moments(rng, len(events)), strict=True):
-        wait_for_moment(case, rng, moment)
+        if case.num_done() < last_moment * shards:
+            case.flag.unlink(missing_ok=True)
+        wait_for_moment(case, rng, min(moment, last_moment))
+        case.flag.touch()  # or the run could end during the first faults
         wait_until(lambda: len(case.workers()) > len(frozen) or case.is_complete(), 10)
         if driver.poll() is None:
             in_flight += len(case.workers()) if event in ("driver", "controller", "node") else 1
@@ -37,8 +41,9 @@ def everything(world: World, seed: int) -> Result:
                 driver.wait()
                 driver = case.command("resume", str(case.run_dir))
                 result.resumes += 1
+    case.flag.unlink()
     finish(result, case, driver)
-    half = len(events) // 2  # the run continues meanwhile, and may end before the last of them
+    half = len(events) // 2  # a fault of a task may find none alive
     result.expect(result.injected >= half, f"only {result.injected} faults have happened")
     for pid in frozen:
         kill(pid, signal.SIGCONT)
