@@ -171,7 +171,7 @@ def test_a_block_that_is_slow_to_start_skips_nothing(tmp_path):
 
 @BLOCKS
 def test_a_block_that_always_raises_fails_with_its_own_error(tmp_path, block):
-    with pytest.raises(JobError, match=r"raised ValueError\s+where: .*documents_blocks.py line"):
+    with pytest.raises(JobError, match=r"raised ValueError\s+where: .*documents/blocks.py line"):
         Corpus(tmp_path, dict.fromkeys(range(40), "raise"), 40).run(block)
 
 

@@ -165,7 +165,8 @@ def inject(fault: Fault, case: Case, expected: Results) -> None:
         case.expect(code == 1 and "No space left" in output, f"with a full disk {code}: {output}")
         case.flag.unlink()
     else:
-        case.expect(not case.flag.exists(), f"no process was killed: {code}: {output}")
+        is_killed = not case.flag.exists() and not case.flag.with_name("survived").exists()
+        case.expect(is_killed, f"no process was killed: {code}: {output}")
         survives = fault.fault == "kill"
         case.expect((code == 0) == survives, f"after the kill {code}: {output}")
     finish(case, expected)

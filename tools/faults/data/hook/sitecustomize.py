@@ -68,7 +68,7 @@ class Hook:
         if self.spec["fault"] == "kill_all":
             injection.act(os.kill, self.driver, signal.SIGKILL)
         injection.act(os.kill, os.getpid(), signal.SIGKILL)
-        self.flag.touch()  # only a survivor gets here
+        self.flag.with_name("survived").touch()
 
     def install(self) -> None:
         """Patch all injection points of this process."""
