@@ -44,5 +44,5 @@ def test_pages_of_use_name_no_program_of_the_checkout() -> None:
     """An installed tokenmill has no tools/."""
     [development] = [section for section in PROJECT["nav"] if "Development" in section]
     pages = sorted(PAGES.keys() - {"reference/performance.md", *pages_below(development)})
-    pattern = re.compile(r"\btools/[\w/.-]*")
+    pattern = re.compile(r"\btools(?:/|\.(?:bench|compare|faults)\b)[\w/.-]*")
     assert [f"{page}: {name}" for page in pages for name in pattern.findall(PAGES[page])] == []

@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from lib.changed import GitError, affected_tests, changed_files
+from tools.lib.changed import GitError, affected_tests, changed_files
 
 FILES = {
     "pyproject.toml": "",

@@ -1,8 +1,7 @@
 r"""Does the recipe chat-model keep its budget? It runs on a SLURM cluster that is started here.
 
     python -m tools.bench.chat_model --documents TEXTS CRAWL --conversations ROWS --preferences ROWS \
-        --items ITEMS \
-        --minutes 30 --cpus 1 --work runs/chat
+        --items ITEMS --minutes 30 --cpus 1 --work runs/chat
 
 Halfway through the pretraining, a job of a higher partition preempts it. All processes of the cluster
 share --cpus cores. The report is WORK/run/report.html.

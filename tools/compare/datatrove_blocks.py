@@ -1,8 +1,7 @@
 """Compare the blocks that `tokenmill datatrove` speeds up with their stock form, and time FineWeb's filters.
 
     python -m tools.compare.datatrove_blocks --peer PEER/bin/python  # datatrove[processing], spacy
-    # before a release enters COMPARED:
-    python -m tools.compare.datatrove_blocks --peer PEER/bin/python --any-release
+    python -m tools.compare.datatrove_blocks --peer PEER/bin/python --any-release  # one not in COMPARED
 
 Words, sentences, documents, reasons, statistics, files and errors must all be equal, on real pages and on
 generated texts. The time is that of the CPU, from an empty cache, after spaCy is loaded.

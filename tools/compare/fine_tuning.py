@@ -1,7 +1,8 @@
 """Check that the manual's first fine-tuning teaches a model, and that exports keep what was learnt.
 
-    # of HuggingFaceTB/SmolLM2-135M-Instruct; 6 minutes on one thread:
     python -m tools.compare.fine_tuning FOLDER
+
+FOLDER holds HuggingFaceTB/SmolLM2-135M-Instruct. The program takes 6 minutes on one thread.
 
 sft: the first command of docs/guide/fine-tune.md, word by word, on 36 conversations about three made-up
 facts. The model gets questions in other words, in tokenmill and, after a default export, in transformers.

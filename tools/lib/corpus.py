@@ -36,22 +36,20 @@ class Corpus:
     """UTF-8 bytes of their texts."""
 
 
-def documents(cache: Path, *, count: int = 0, synthetic: bool = False) -> Corpus:
+def documents(cache: Path, *, count: int = 0) -> Corpus:
     """A corpus of English documents, made once and then found in the cache.
 
     Args:
         cache: folder for what is made; downloads go beside it.
         count: number of documents; 0: all real ones. Beyond the real ones they are synthetic.
-        synthetic: make all of them of real paragraphs, so that no two corpora differ but in size.
     """
     shared = shared_data() if shared_data().is_dir() else None
-    kind = "synthetic" if synthetic else "real"
-    name = f"documents-{CACHE_VERSION}-{kind}-{count or 'all'}-{'with' if shared else 'without'}-crawl.jsonl"
+    name = f"documents-{CACHE_VERSION}-real-{count or 'all'}-{'with' if shared else 'without'}-crawl.jsonl"
     path = cache / name
     facts = path.with_suffix(".facts.json")
     if not facts.exists():
         cache.mkdir(parents=True, exist_ok=True)
-        sizes = _write(_texts(cache, shared, count, synthetic), path)
+        sizes = _write(_texts(cache, shared, count), path)
         facts.write_text(json.dumps(sizes))
     num_documents, num_bytes = json.loads(facts.read_text())
     return Corpus(path, num_documents, num_bytes)
@@ -115,13 +113,12 @@ def mostly_latin(text: str) -> bool:
     return sum(map(text.count, "etaoinshrdlu ")) > 0.5 * len(text)
 
 
-def _texts(cache: Path, shared: Path | None, count: int, synthetic: bool) -> Iterator[tuple[str, str]]:
+def _texts(cache: Path, shared: Path | None, count: int) -> Iterator[tuple[str, str]]:
     real = real_texts(cache, shared)
     count = count or len(real)
-    if not synthetic:
-        yield from islice(real, count)
+    yield from islice(real, count)
     paragraphs = [text.split("\n") for _, text in real]
-    for number in range(0 if synthetic else len(real), count):
+    for number in range(len(real), count):
         yield f"synthetic/{number}", recombine(paragraphs, number)
 
 

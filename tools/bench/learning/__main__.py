@@ -4,8 +4,7 @@
     python -m tools.bench.learning --texts code little FILE.txt --seconds 120
     python -m tools.bench.learning --only ablations  # the rules with one thing changed, two seeds each
     python -m tools.bench.learning --only optimizers  # Muon beside AdamW, both tuned, at three sizes
-    # trains what a run of scaling-ladder has predicted:
-    python -m tools.bench.learning --only ladder --run RUN
+    python -m tools.bench.learning --only ladder --run RUN  # trains what scaling-ladder has predicted
 
 Our seconds are CPU seconds, and include the sizing and the initialisation; the plain trainer gets as many,
 and at least the budget. Each chooses its vocabulary, so losses are in bits per byte.

@@ -1,7 +1,6 @@
 """Take a small model of every causal type of transformers through import, SFT, export and generation.
 
-    # all types, and the table of docs/reference/custom-models.md:
-    python -m tools.compare.any_model --write-docs
+    python -m tools.compare.any_model --write-docs  # all types, and the manual's table
     python -m tools.compare.any_model --types nemotron_h  # some types
 
 transformers and PEFT judge each result. The thirty most popular families also get FSDP on two ranks

@@ -1,8 +1,7 @@
 """Take a small model of every family from its import to every export; outside programs judge each result.
 
     python -m tools.compare.lifecycle --peers VENV --llama-cpp FOLDER  # everything
-    # these rows of docs/reference/models.md:
-    python -m tools.compare.lifecycle --families qwen3_moe gemma4 --write-docs
+    python -m tools.compare.lifecycle --families qwen3_moe gemma4 --write-docs  # the manual's rows
     python -m tools.compare.lifecycle --families llama --dtype float32 --allow-missing llama.cpp
 
 VENV has torch, transformers, peft, accelerate, bitsandbytes, optimum and gptqmodel. A cell of the table is

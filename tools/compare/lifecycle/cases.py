@@ -1,6 +1,6 @@
 """The small models of tools.compare.lifecycle, and the text that they are trained on.
 
-Every family of the product's table is a case. Its options are those of ``families.py``, or the defaults of
+Every family of the product's table is a case. It has the options of compare/pretrained, or the defaults of
 transformers if it has none there. Sizes are multiples of 32, so that every quantization has whole blocks.
 """
 
@@ -63,7 +63,7 @@ _CHANGES: Mapping[str, Mapping[str, Any]] = {
     "qwen3_5_moe_text": {**_QWEN3_5, **_EXPERTS, "shared_expert_intermediate_size": 32},
     "mamba2": {"head_dim": 16, "chunk_size": 16},
 }
-"""Case -> options that replace those of ``families.py``, to fit ``SIZES`` or to match published models."""
+"""Case -> options that replace those of compare/pretrained, to fit ``SIZES`` or published models."""
 _VARIANTS: Mapping[str, Mapping[str, Any]] = {
     "mistral-window": {"sliding_window": 16},
     "gemma4_text-experts": {},

@@ -1,8 +1,7 @@
 """Do six whole fine-tuning jobs with the guide's commands, and check each result with transformers or PEFT.
 
     python -m tools.compare.tuning_jobs
-    # keeps the runs, and commands.log:
-    python -m tools.compare.tuning_jobs --only tool_calls --folder /tmp/jobs
+    python -m tools.compare.tuning_jobs --only tool_calls --folder /tmp/jobs  # keeps runs and commands.log
 
 Each command is read from its page, and is printed as it is written and as it is run: with the job's files and
 options, and with a schedule for a tiny random model. Nothing is downloaded.

@@ -3,7 +3,7 @@
 In the middle of their work four tasks are killed, and a node is lost with all of its tasks. In the end every
 row must exist once, with the text that one process generates, and only rows in flight may be restarted.
 
-tools.faults.batch
+python -m tools.faults.batch
 python -m tools.faults.batch --rows 400 --work runs/batch-faults
 """
 
