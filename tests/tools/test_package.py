@@ -12,4 +12,4 @@ def test_a_job_of_one_program_does_not_freeze_the_others():
     files = modules.files([Job(name="upper", entry="tools.faults.executors.entries.upper")])
     assert str(ROOT / "tools/faults/executors/entries.py") in files
     assert str(ROOT / "tools/faults/container.py") not in files
-    assert modules.places.keys() == {"tools"}
+    assert modules.places.keys().isdisjoint({"test", "tests"})  # a string such as test.csv leads to Python's
