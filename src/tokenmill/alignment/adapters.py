@@ -54,11 +54,11 @@ from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, 
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.tuning import HISTORY_REVISION, Tuning
+from tokenmill.models.tuning import Tuning
 from tokenmill.parallel.collectives import alone
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
@@ -488,7 +488,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
     _warn(task, merged.warnings)
     state = merged.state
-    if find_output_revision(task) < HISTORY_REVISION:
+    if not has_change(task, Change.TUNING_HISTORY):
         tuning = _describe_last_stage(source, find_files(task.inputs("adapter")))
         state = replace(state, extra={**state.extra, TUNING_KEY: tuning})
     folder = storage.join(task.progress_url, "result")

@@ -40,12 +40,12 @@ from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_other_prompt
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.layers.named import layer_code
-from tokenmill.models.tuning import HISTORY_REVISION, Tuning
+from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.compute_settings import collecting_together
@@ -213,7 +213,7 @@ def _describe_start(method: Method) -> dict[str, Any] | None:
 
 
 def _with_history(task: Task, model: ExampleModel, record: dict[str, Any] | None) -> dict[str, Any] | None:
-    is_recorded = find_output_revision(task) >= HISTORY_REVISION
+    is_recorded = has_change(task, Change.TUNING_HISTORY)
     return add_history(record, model.source.state) if is_recorded else record
 
 
@@ -221,7 +221,7 @@ def _describe_adapter(
     session: Session, method: Method, tuning: dict[str, Any] | None
 ) -> dict[str, Any] | None:
     """Return the record of the result, with the weights below its adapter."""
-    if find_output_revision(session.task) < HISTORY_REVISION:
+    if not has_change(session.task, Change.TUNING_HISTORY):
         return _describe_start(method)
     trained_on = take_fingerprint(method.updaters[0].model.source)
     nf4_dtype = session.options.dtype if session.options.nf4 else ""

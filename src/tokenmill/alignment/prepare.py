@@ -34,11 +34,11 @@ from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.html.units import counted, percent
-from tokenmill.models.tuning import HISTORY_REVISION, Tuning
+from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.row_formats import NAMES, has_column
 from tokenmill.tokens.special import TOKENIZER_NAME
@@ -84,7 +84,7 @@ def run(config: PrepareConfig, task: Task) -> None:
             task.counters.add("heldout_examples" if is_heldout else "train_examples")
             if not is_heldout and len(shown) < _NUM_SHOWN:
                 shown.append(example)
-        if origin.get("has_tools") is False or find_output_revision(task) < HISTORY_REVISION:
+        if origin.get("has_tools") is False or not has_change(task, Change.EXAMPLE_FACTS):
             origin.pop("has_tools", None)  # such files keep the bytes of earlier releases
         with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
             file.writelines(heldout_lines)

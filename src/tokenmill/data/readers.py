@@ -61,10 +61,10 @@ from tokenmill.listing.file_types import (
     InputSurvey,
     find_type,
 )
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.lineage import find_key_maker
-from tokenmill.run_folder.reading import find_job_revision, find_output_revision
 from tokenmill.run_folder.record.fields import STORED_PREFIX
 
 __all__ = [
@@ -79,9 +79,6 @@ __all__ = [
 ]
 
 _MAX_LOGGED = 100
-_KEPT_ROWS_REVISION = 10
-_WHOLE_FILES_REVISION = 10
-_KEY_MAKER_REVISION = 10
 Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
 _READERS: Mapping[Format, Read] = {
     "jsonl": read_jsonl,
@@ -405,16 +402,16 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     """
     account = Account(on_broken=_logger(task, "broken"), on_passed_over=_logger(task, "passed over"))
     # A job that an earlier release began goes on without, so that a repair writes the same bytes again.
-    account.records_consent = functools.cache(lambda: open_job_folder(task).revision > 2)
-    account.has_first_crawlers = functools.cache(lambda: open_job_folder(task).revision < 5)
-    account.reads_nested_names = functools.cache(lambda: open_job_folder(task).revision > 5)
-    revision = functools.cache(lambda: _find_reading_revision(task))
-    account.keeps_currency = functools.cache(lambda: revision() > 6)
-    account.reads_folders = functools.cache(lambda: revision() > 7)
-    account.reads_whole_files = functools.cache(lambda: revision() >= _WHOLE_FILES_REVISION)
+    account.records_consent = functools.cache(lambda: has_change(task, Change.CONSENT_METADATA))
+    account.has_first_crawlers = functools.cache(lambda: not has_change(task, Change.MORE_CRAWLERS_IN_TAGS))
+    account.reads_nested_names = functools.cache(lambda: has_change(task, Change.NESTED_NAMES))
+    reader = functools.cache(lambda: _find_first_reader(task))
+    account.keeps_currency = functools.cache(lambda: has_change(reader(), Change.CURRENCY))
+    account.reads_folders = functools.cache(lambda: has_change(reader(), Change.DOCUMENT_FOLDERS))
+    account.reads_whole_files = functools.cache(lambda: has_change(reader(), Change.WHOLE_FILES))
     account.find_input = functools.partial(folder.find_whole_input, task)
     account.allows_damage = task.job.tolerance.broken_share > 0
-    account.keeps_wiki_holes = functools.cache(lambda: revision() < 8)
+    account.keeps_wiki_holes = functools.cache(lambda: not has_change(reader(), Change.WHOLE_WIKI_SENTENCES))
     if "writer" in task.job.config:
         account.row_mode = choose_row_mode(task)
     if rules := read_run_rules(task):
@@ -425,14 +422,13 @@ def account_of(task: Task, *, progress: Literal["eta", "count", "none"] = "eta")
     return account
 
 
-def _find_reading_revision(task: Task) -> int:
-    """Return the revision by which a job reads. Keys are positions, so a filter reads as their maker did."""
-    own = find_output_revision(task)
-    maker = find_key_maker(open_job_folder(task))
-    if maker is None:
-        return own
-    of_maker = find_job_revision(maker, maker.job.name)
-    return of_maker if max(own, of_maker) >= _KEY_MAKER_REVISION else own
+def _find_first_reader(task: Task) -> JobFolder:
+    """Return the job whose way of reading applies. Keys are positions, so a filter follows their maker."""
+    own = open_job_folder(task)
+    maker = find_key_maker(own)
+    if maker is not None and any(has_change(job, Change.FILTER_READS_AS_KEY_MAKER) for job in (own, maker)):
+        return maker
+    return own
 
 
 def choose_row_mode(task: Task, selecting: ReaderConfig | None = None) -> Callable[[], RowMode]:
@@ -442,7 +438,7 @@ def choose_row_mode(task: Task, selecting: ReaderConfig | None = None) -> Callab
     """
 
     def choose() -> RowMode:
-        if _find_reading_revision(task) < _KEPT_ROWS_REVISION:
+        if not has_change(_find_first_reader(task), Change.KEPT_ROWS):
             return "none"
         if selecting is None:
             return "columns"

@@ -33,11 +33,11 @@ from tokenmill.data.vocabulary.tokenizer_training import (
 )
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
-from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import ProvenanceWriter
@@ -239,7 +239,7 @@ def _write_shards(
     config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Batch]
 ) -> None:
     # Other bytes after a repair would cost the trainings on an earlier release's shards their checkpoints.
-    has_provenance = config.provenance and open_job_folder(task).revision > 1
+    has_provenance = config.provenance and has_change(task, Change.PROVENANCE)
     sources = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
     with contextlib.ExitStack() as stack:
         outputs = {}

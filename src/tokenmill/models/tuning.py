@@ -18,10 +18,6 @@ from tokenmill.errors import FormatError
 
 __all__: list[str] = []
 
-HISTORY_REVISION = 7
-"""The revision of a job's outputs from which they record all stages, and an adapter's base."""
-SOURCES_REVISION = 9
-"""The revision from which examples record the weights of their sources for a model's card."""
 _STAGE_TYPES: dict[str, Any] = {
     "method": str,
     "data": list | tuple,

@@ -48,6 +48,7 @@ from tokenmill.recipes.benchmarks_config import (
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import input_files
@@ -65,7 +66,6 @@ _TEXTS = "benchmark-texts"
 _REQUESTS = "benchmark-requests"
 _PROGRAMMING = ("humaneval", "mbpp")
 """Beginnings of the names of benchmarks that run generated programs."""
-_TOOL_CALLS_EDITION = 6
 MAX_SHARDS = 8
 _SHARD_ITEMS = 256
 """Fewer items are not worth loading a model for."""
@@ -97,7 +97,7 @@ class Benchmarking:
     """
 
     def __init__(self, options: BenchmarksConfig, place: Place, edition: int = EDITION) -> None:
-        self._finds_calls = edition >= _TOOL_CALLS_EDITION and not options.judge
+        self._finds_calls = has_change(edition, Change.SCORED_TOOL_CALLS) and not options.judge
         self._options = options
         self._place = place
         if options.suite and options.suite not in SUITES:

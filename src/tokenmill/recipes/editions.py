@@ -5,16 +5,11 @@ An edition differs from the one before it in these ways:
 - Shipped recipes have other jobs. Their last files of edition N are in ``configs/recipes/earlier/N``.
 - Options have other defaults. These are written into the jobs here, while the config classes keep the first
   default, because a stored job that lacks the option must still mean what it meant.
-- A budget estimates differently: from edition 3 on, pages that are not from Common Crawl give more text.
-  From edition 7 on, skipped files give none, and Office files little.
-- Added jobs have other options: from edition 6 on, evaluations and exports read external models in place.
-  Evaluations then also score tool calls.
-- A sample has other content: from edition 9 on, ``sample://pages`` stands for ``sample://pages-v2``.
-- From edition 9 on, a training that continues a checkpoint's data inherits its seed; see ``recipes.seeds``.
+- Passes add other jobs or estimate differently. ``run_folder.compatibility`` lists every such change.
 """
 
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +17,13 @@ from tokenmill import storage
 from tokenmill.listing.samples import name_newest_sample
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.keys.block_defaults import find_new_defaults
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
 
-_PROMPT_DEFAULTS_EDITION = 6
-_TRAINED_PROMPT_EDITION = 6
-_EXACT_INTERVAL_EDITION = 6
-_NEAR_COPIES_EDITION = 6
-_LICENCE_EDITION = 7
-_EXACT_TOKENIZER_EDITION = 8
-_PAGES_WITHOUT_STUBS_EDITION = 9
 _MIN_HELDOUT_QUESTIONS = 50
 """Enough to show that a fifth of the answers have become right."""
 
@@ -49,38 +38,25 @@ def file_of_edition(url: str, edition: int) -> str:
 
 def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
     """Give the defaults of the draft's edition to the options that are not written."""
-    if draft.edition == 1:
-        return draft
-    if (draft.edition or EDITION) >= _NEAR_COPIES_EDITION:
-        draft = _write_split_defaults(draft)
+    defaults = [new for new in _NEW_JOB_DEFAULTS if has_change(draft.edition, new.change)]
     for name, job in draft.jobs.items():
-        config = job.get("config")
-        if isinstance(config, Mapping | None) and _exports_prompt_defaults(draft, name):
-            config = {"prompt_defaults": "template", **(config or {})}
-            if (draft.edition or EDITION) >= _EXACT_TOKENIZER_EDITION:
-                config = {"exact_tokenizer": True, **config}
+        config = job.get("config") or {}
         if not isinstance(config, Mapping):
             continue
+        for new in defaults:
+            if new.applies(draft, name, config):
+                config = new.add_to(config)
         if _find_versioned(config):
             blocks = [_with_new_defaults(block, draft.edition) for block in config["blocks"]]
             config = {**config, "blocks": blocks}
-        if _reads_code(config) and (draft.edition or EDITION) >= _LICENCE_EDITION:
-            config = {**config, "reader": {"licence_version": 2, **config["reader"]}}
-        if _takes_trained_prompt(draft, name, config):
-            config = {"trained_prompt": True, **config}
-        if config.get("by_source") and draft.is_built_in_for(name, "tokens"):
-            source = draft.inputs_of(name).get(str(config.get("documents_input", "documents")))
-            if len(paths_of(draft.inputs.get(str(source)))) > 1:
-                config = {"sources_as_listed": True, **config}
-        if "heldout_every_steps" in config and _has_exact_interval(draft, name):
-            config = {"heldout_points": 0, **config}
-        draft = draft.with_job(name, {**job, "config": config})
+        if config:
+            draft = draft.with_job(name, {**job, "config": config})
     return draft
 
 
 def use_newest_samples(draft: RecipeDraft) -> RecipeDraft:
     """Replace ``sample://pages`` by its second version, since the content of a name never changes."""
-    if (draft.edition or EDITION) < _PAGES_WITHOUT_STUBS_EDITION:
+    if not has_change(draft.edition, Change.PAGES_WITHOUT_STUBS):
         return draft
     inputs = dict(draft.inputs)
     for name, value in draft.inputs.items():
@@ -107,35 +83,6 @@ def has_new_defaults(recipe: Recipe) -> bool:
     )
 
 
-def _write_split_defaults(draft: RecipeDraft) -> RecipeDraft:
-    """Split a fine-tuning's rows by near-copies, and hold out enough of them unless a share is written."""
-    for name, job in draft.jobs.items():
-        config = job.get("config") or {}
-        rows = str(draft.inputs_of(name).get("rows", "")).partition(".")[0]
-        if not (rows and isinstance(config, Mapping) and draft.is_built_in_for(name, "examples")):
-            continue
-        # Another run must find an environment's held-out tasks again, by their hash alone.
-        if rows in draft.jobs and draft.role_of(rows) == "task_rows":
-            continue
-        config = {"heldout_by": "near_copies", **config}
-        if "heldout_share" not in config and config["heldout_by"] == "near_copies":
-            config = {"min_heldout_questions": _MIN_HELDOUT_QUESTIONS, "use_validation_split": True, **config}
-        draft = draft.with_job(name, {**job, "config": config})
-    return draft
-
-
-def _has_exact_interval(draft: RecipeDraft, job: str) -> bool:
-    """Return whether a job is a fine-tuning that keeps a written validation interval even if it is short."""
-    role = draft.role_of(job)
-    is_tuning = JobKind(role=role).is_tuning and draft.is_built_in_for(job, role)
-    return is_tuning and (draft.edition or EDITION) >= _EXACT_INTERVAL_EDITION
-
-
-def _exports_prompt_defaults(draft: RecipeDraft, job: str) -> bool:
-    """Return whether a job is an export that writes a training's defaults into the chat template."""
-    return (draft.edition or EDITION) >= _PROMPT_DEFAULTS_EDITION and draft.is_built_in_for(job, "export")
-
-
 def _reads_code(config: Mapping[str, Any]) -> bool:
     reader = config.get("reader")
     return isinstance(reader, Mapping) and reader.get("format") == "code"
@@ -146,10 +93,44 @@ def _find_versioned(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return list(filter(find_new_defaults, blocks)) if isinstance(blocks, list | tuple) else []
 
 
-def _takes_trained_prompt(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
-    """Return whether a job chats with a checkpoint. Requests of a batch file are answered as by a server."""
-    if (draft.edition or EDITION) < _TRAINED_PROMPT_EDITION:
+def _with_new_defaults(block: Any, edition: int | None) -> Any:
+    defaults = find_new_defaults(block, edition)
+    return {**defaults, **block} if defaults else block
+
+
+def _tokenizes_listed_sources(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    if not config.get("by_source") or not draft.is_built_in_for(job, "tokens"):
         return False
+    source = draft.inputs_of(job).get(str(config.get("documents_input", "documents")))
+    return len(paths_of(draft.inputs.get(str(source)))) > 1
+
+
+def _splits_rows(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    rows = str(draft.inputs_of(job).get("rows", "")).partition(".")[0]
+    if not rows or not draft.is_built_in_for(job, "examples"):
+        return False
+    # Another run must find an environment's held-out tasks again, by their hash alone.
+    return rows not in draft.jobs or draft.role_of(rows) != "task_rows"
+
+
+def _splits_without_share(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    is_by_near_copies = config.get("heldout_by") == "near_copies"
+    return is_by_near_copies and "heldout_share" not in config and _splits_rows(draft, job, config)
+
+
+def _tunes_with_interval(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    if "heldout_every_steps" not in config:
+        return False
+    role = draft.role_of(job)
+    return JobKind(role=role).is_tuning and draft.is_built_in_for(job, role)
+
+
+def _exports(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    return draft.is_built_in_for(job, "export")
+
+
+def _chats(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
+    """Return whether a job chats with a checkpoint. Requests of a batch file are answered as by a server."""
     prompts = config.get("prompts")
     if isinstance(prompts, list | tuple) and not all(isinstance(each, str) for each in prompts):
         return draft.is_built_in_for(job, "generation")
@@ -157,6 +138,39 @@ def _takes_trained_prompt(draft: RecipeDraft, job: str, config: Mapping[str, Any
     return bool(config.get("as_chat")) and not is_as_given and draft.is_built_in_for(job, "batch_generation")
 
 
-def _with_new_defaults(block: Any, edition: int | None) -> Any:
-    defaults = find_new_defaults(block, edition)
-    return {**defaults, **block} if defaults else block
+@dataclass(frozen=True)
+class _JobDefault:
+    """Defaults that a change gives to the configs of some jobs."""
+
+    change: Change
+    applies: Callable[[RecipeDraft, str, Mapping[str, Any]], bool]
+    """Takes the draft, a job's name, and its config with the defaults of the rows above."""
+    values: Mapping[str, Any]
+    section: str = ""
+    """The key of the config below which the values belong; empty for the top."""
+
+    def add_to(self, config: Mapping[str, Any]) -> Mapping[str, Any]:
+        if self.section:
+            return {**config, self.section: {**self.values, **config[self.section]}}
+        return {**self.values, **config}
+
+
+_NEW_JOB_DEFAULTS = (
+    _JobDefault(Change.SOURCES_AS_LISTED, _tokenizes_listed_sources, {"sources_as_listed": True}),
+    _JobDefault(Change.HELDOUT_BY_NEAR_COPIES, _splits_rows, {"heldout_by": "near_copies"}),
+    _JobDefault(
+        Change.HELDOUT_BY_NEAR_COPIES,
+        _splits_without_share,
+        {"min_heldout_questions": _MIN_HELDOUT_QUESTIONS, "use_validation_split": True},
+    ),
+    _JobDefault(Change.EXACT_VALIDATION_INTERVAL, _tunes_with_interval, {"heldout_points": 0}),
+    _JobDefault(Change.EXPORTED_PROMPT_DEFAULTS, _exports, {"prompt_defaults": "template"}),
+    _JobDefault(Change.TRAINED_PROMPT, _chats, {"trained_prompt": True}),
+    _JobDefault(
+        Change.SECOND_LICENCE_VERSION,
+        lambda draft, job, config: _reads_code(config),
+        {"licence_version": 2},
+        section="reader",
+    ),
+    _JobDefault(Change.EXACT_EXPORTED_TOKENIZER, _exports, {"exact_tokenizer": True}),
+)

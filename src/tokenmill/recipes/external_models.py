@@ -22,6 +22,7 @@ from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs, with_config_from
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
@@ -39,7 +40,6 @@ _ENCODER_ENTRY = "tokenmill.data.trained.encoder_files.run_import"
 _MODELS = tuple(key for key in MODEL_INPUTS if key != "model")
 """Inputs of a job that hold a checkpoint. The input ``model`` is that of an import itself."""
 _IN_PLACE_ROLES = ("evaluation", "export")
-_IN_PLACE_EDITION = 6
 _MIN_MERGE_BYTES = 4_000_000_000
 _TOKENIZERS = ("/tokenizer.json", "/tokenizer.model")
 
@@ -199,7 +199,7 @@ def _is_read_in_place(draft: RecipeDraft, model: str) -> bool:
 
     A training needs its first weights to resume and to merge an adapter, so it gets a copy of its own.
     """
-    if draft.edition is not None and draft.edition < _IN_PLACE_EDITION:
+    if not has_change(draft.edition, Change.MODELS_READ_IN_PLACE):
         return False
     readers = [job for job in draft.jobs if model in map(draft.inputs_of(job).get, _MODELS)]
     return all(any(draft.is_built_in_for(job, role) for role in _IN_PLACE_ROLES) for job in readers)

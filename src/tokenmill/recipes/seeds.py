@@ -14,18 +14,16 @@ from tokenmill.errors import TokenmillError
 from tokenmill.inputs.finder import input_url
 from tokenmill.inputs.run_results import open_result
 from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in, role_of_entry
-from tokenmill.run_folder.record.fields import EDITION
 
 __all__: list[str] = []
-
-_INHERITED_SEED_EDITION = 9
 
 
 def inherit_seeds(draft: RecipeDraft) -> RecipeDraft:
     """Write the seed of its checkpoint into each such training."""
-    if (draft.edition or EDITION) < _INHERITED_SEED_EDITION:
+    if not has_change(draft.edition, Change.INHERITED_SEED):
         return draft
     for name, job in draft.jobs.items():
         options = _select_options(draft, name)

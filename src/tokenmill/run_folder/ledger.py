@@ -105,18 +105,7 @@ __all__ = ["FORMAT", "JobFolder", "input_files"]
 FORMAT = 2
 """Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
 _REVISION = 10
-"""Grows when an entry writes other bytes for the same identity. 2: token shards have provenance.
-3: pages have their opt-outs and licence. 4: an import stores weights in 16 bits if that rounds none.
-5: the tags and headers of three more crawlers are opt-outs. 6: readers find nested ids and URLs.
-7: a tuned model records all its stages, an adapter its base, and a multimodal import its processor;
-amounts of money in workbooks keep their currency; a verdict scores answers, and keep_best may keep step 0;
-examples record that validation rows were given, and that all rows have tools;
-tools are rendered without an added description.
-8: a README below the top of a folder of documents is read, and the encodings of its text files are guessed;
-a sentence of wikitext that lacks the words of a template is left out.
-9: examples record the weights of their sources for the card of a model that is tuned on them.
-10: readers keep repeated and unnamed columns, and all else that ``Account.reads_whole_files`` lists;
-documents record the columns of their rows, which deduplication and batch inference hand on whole."""
+"""The revision of a new job. ``compatibility.Change`` lists what each revision changed in the outputs."""
 
 
 class JobFolder:
@@ -245,7 +234,7 @@ class JobFolder:
 
     @property
     def revision(self) -> int:
-        """The revision of outputs that the job began with, so that a repair writes the same bytes again."""
+        """The revision that the job began with. To decide what to write, ask ``has_change`` instead."""
         is_recorded = "record" in self.__dict__ or is_job(self.url)
         return int(self.record.get("revision", 1)) if is_recorded else _REVISION
 

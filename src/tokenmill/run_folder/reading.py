@@ -117,27 +117,22 @@ def find_original(run_url: str) -> str:
     return recorded
 
 
-def find_output_revision(task: Task) -> int:
-    """Return the revision that a job began with, or its original, whose bytes a repetition writes again."""
-    return find_job_revision(JobFolder(task.job_url), task.job.name)
-
-
-def find_job_revision(folder: JobFolder, name: str) -> int:
-    """Return ``find_output_revision`` for the job of this name in a folder."""
-    original = find_original(folder.run_url) if is_run(folder.run_url) else ""
-    if original and is_run(original):
-        folder = folders_of(original).get(name, folder)
-    return folder.revision
+def list_originals(run_url: str) -> list[str]:
+    """Return the run that this one repeats, the run which that one repeats, and so on, while they exist."""
+    runs: list[str] = []
+    while run_url and run_url not in runs and is_run(run_url):
+        runs.append(run_url)
+        run_url = find_original(run_url)
+    return runs[1:]
 
 
 def find_run_start(task: Task) -> float:
     """Return when a task's run began, or the run that it repeats, in seconds since the epoch; 0: unknown."""
-    runs: list[str] = []
-    url = JobFolder(task.job_url).run_url
-    while url and url not in runs and is_run(url):
-        runs.append(url)
-        url = find_original(url)
-    software = read_record(runs[-1]).software if runs else ()
+    own = JobFolder(task.job_url).run_url
+    if not own or not is_run(own):
+        return 0.0
+    runs = [own, *list_originals(own)]
+    software = read_record(runs[-1]).software
     return software[0].since if software else 0.0
 
 

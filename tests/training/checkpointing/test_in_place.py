@@ -135,7 +135,7 @@ def test_run_and_model_may_move_together(source, tmp_path):
 
 
 def test_a_compact_copy_has_the_bytes_of_one_made_through_float32(source, tmp_path, monkeypatch):
-    monkeypatch.setattr(importing, "stores_compactly", lambda _: True)
+    monkeypatch.setattr(importing, "has_change", lambda task, change: True)
     folder = imported(source, config=ModelImportConfig(shard_bytes=50_000))
     wide = ((f"model.{name}", value.float()) for name, value in HfModel(str(source.parent)).tensors())
     state = tensor_files.open_folder(str(folder)).state

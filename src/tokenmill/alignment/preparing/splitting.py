@@ -27,9 +27,8 @@ from tokenmill.alignment.rows import RowError
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, account_of
 from tokenmill.errors import FormatError, InputError
-from tokenmill.models.tuning import HISTORY_REVISION, SOURCES_REVISION
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row, renamed
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -51,7 +50,7 @@ def split_examples(
         files.report()
     pieces = files.list_training(task.shard)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    if files.has_given and find_output_revision(task) >= HISTORY_REVISION:
+    if files.has_given and has_change(task, Change.EXAMPLE_FACTS):
         origin["has_eval_data"] = True
     config = _prefer_given_rows(config, task, files)
     read: ReadRows = functools.partial(read_unweighted, config)
@@ -60,7 +59,7 @@ def split_examples(
 
         sources = WeightedSources(config, task, files)
         origin["source_weights"] = sources.weights
-        if find_output_revision(task) >= SOURCES_REVISION:
+        if has_change(task, Change.SOURCE_WEIGHTS):
             origin["public_weights"] = sources.public_weights
             origin["source_rows"] = sources.num_rows
         read = sources.read

@@ -20,12 +20,10 @@ from tokenmill.alignment.verdict.probes import list_general_examples, score_like
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cpu.memory import release_freed_memory
-from tokenmill.run_folder.reading import find_output_revision
+from tokenmill.run_folder.compatibility import Change, has_change
 
 __all__: list[str] = []
 
-_START_REVISION = 7
-"""The revision of a job's outputs from which the choice of the best step looks at step 0."""
 _ROUNDING_SHARE = 0.005
 
 
@@ -107,7 +105,7 @@ class Assessor:
         self._saved_best_steps: list[int] = []
         self._check_options()
         # A job that an earlier release began, and its repetition, end with the weights of that release.
-        self._reads_start = find_output_revision(session.task) >= _START_REVISION
+        self._reads_start = has_change(session.task, Change.BEST_STEP_FROM_START)
         self._may_keep_start = self._config.keep_best and self._reads_start
         # No checkpoint is loaded yet, so these are the first weights.
         if self._may_keep_start and not session.on_first(lambda: best.is_saved(session.task, 0)):

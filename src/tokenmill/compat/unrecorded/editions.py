@@ -15,16 +15,12 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
 from tokenmill.recipes.loading import load_edition, recipe_of_values, select_understood
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.record.fields import RunChoices
 
 __all__: list[str] = []
-
-_FIRST_RECORDED = 3
-"""The first edition in which ``run_recipe`` wrote a record."""
-_LAST_UNRECORDED_EVALUATION = 5
-"""The last edition that ``tokenmill evaluate`` did not record; it gave this one to every folder."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +86,7 @@ def guess_choices(
 @_without_warnings()
 def guess_current_choices(url: str, overrides: Sequence[Override], run_url: str) -> RunChoices:
     """Return the choices of a run that ``run_recipe`` began, in the latest edition of its release."""
-    editions = range(EDITION, _FIRST_RECORDED - 1, -1)
+    editions = _list_editions(Change.RECORDED_RUNS)
     found = [each for edition in editions if (each := _try_edition(url, overrides, run_url, edition))]
     return max(found, key=lambda each: each.num_begun).choices if found else RunChoices()
 
@@ -106,7 +102,12 @@ def guess_evaluation_edition(values: Values, overrides: Sequence[Override], run_
             return 0
         return sum(is_job(node.folder.url) for node in lay_out(recipe, run_url).values())
 
-    return max(range(EDITION, _LAST_UNRECORDED_EVALUATION - 1, -1), key=count_begun)
+    return max(_list_editions(Change.EVALUATION_DEFAULTS), key=count_begun)
+
+
+def _list_editions(change: Change) -> list[int]:
+    """Return the editions that have a change, the latest first."""
+    return [edition for edition in range(EDITION, 0, -1) if has_change(edition, change)]
 
 
 def _try_edition(url: str, overrides: Sequence[Override], run_url: str, edition: int) -> _Candidate | None:

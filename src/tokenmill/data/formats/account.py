@@ -126,8 +126,8 @@ class Account:
     reads_folders: Callable[[], bool] = lambda: True
     """Whether nested READMEs are read, encodings are guessed, and a folder of documents must leave enough."""
     reads_whole_files: Callable[[], bool] = lambda: True
-    """Whether it reads what ledger revision 9 lost: repeated and unnamed columns, TSV without quoting, raised
-    text in cells and styles, and a folder's large text files and tables in other encodings."""
+    """Whether it reads repeated and unnamed columns, TSV without quoting, raised text in cells and styles,
+    and a folder's large text files and tables in other encodings."""
     row_mode: Callable[[], RowMode] = lambda: "none"
     find_input: Callable[[Piece], WholeInput] | None = None
     """Finds the input of a piece. Without it, every file must be readable."""

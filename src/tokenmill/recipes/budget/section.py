@@ -24,6 +24,7 @@ from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, keep_text_files, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_inputs.hints import describe_inputs
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.budget import BudgetSplit, BudgetStage
 from tokenmill.run_folder.jobs.job import Recipe
@@ -93,7 +94,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
             _page_seconds(draft.jobs[first], place.at("jobs", first)),
             known_tokens=budget.text_tokens,
             # The estimate sizes the jobs, so a run that has begun keeps that of its edition.
-            as_common_crawl=draft.edition in (1, 2),
+            as_common_crawl=not has_change(draft.edition, Change.YIELD_OF_OTHER_CRAWLS),
             crawl_yield=draft.crawl_yield,
             reads_dumps=reads_dumps,
             converts=kind is not None,
@@ -217,9 +218,11 @@ def _listed(draft: RecipeDraft, kind: InputKind | None) -> tuple[dict[str, list[
 
 
 def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
-    """Return a job's ``reader.input_kind``; None if every file counts as text, as before edition 7."""
+    """Return a job's ``reader.input_kind``; None if every file counts as text."""
+    if not has_change(draft.edition, Change.YIELD_BY_FILE_KIND):
+        return None
     reader = (draft.jobs[job].get("config") or {}).get("reader", {})
-    if (draft.edition or 7) < 7 or not isinstance(reader, Mapping) or reader.get("format", "auto") != "auto":
+    if not isinstance(reader, Mapping) or reader.get("format", "auto") != "auto":
         return None
     kind: InputKind = reader.get("input_kind", "auto")
     return kind

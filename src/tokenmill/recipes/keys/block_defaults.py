@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
+from tokenmill.run_folder.compatibility import Change, has_change
 
 __all__: list[str] = []
 
@@ -21,15 +22,23 @@ class BlockDefault:
     value: Any
     only_with: Mapping[str, Any] = field(default_factory=dict)
     """Values that the block must have for the option to take effect."""
-    edition: int = 2
-    """The first edition that has it."""
+    change: Change
+    """The change that introduced it."""
 
 
 NEW_BLOCK_DEFAULTS = (
-    BlockDefault(kind="pii", key="version", value=2),
-    BlockDefault(kind="extract", key="version", value=2, only_with={"extractor": "fast"}),
-    BlockDefault(kind="consent", key="crawlers", value=list(AI_CRAWLERS), edition=4),
-    BlockDefault(kind="robots_txt", key="version", value=2, edition=4),
+    BlockDefault(kind="pii", key="version", value=2, change=Change.SECOND_BLOCK_VERSIONS),
+    BlockDefault(
+        kind="extract",
+        key="version",
+        value=2,
+        only_with={"extractor": "fast"},
+        change=Change.SECOND_BLOCK_VERSIONS,
+    ),
+    BlockDefault(
+        kind="consent", key="crawlers", value=list(AI_CRAWLERS), change=Change.MORE_CRAWLERS_IN_BLOCKS
+    ),
+    BlockDefault(kind="robots_txt", key="version", value=2, change=Change.MORE_CRAWLERS_IN_BLOCKS),
 )
 
 
@@ -41,5 +50,5 @@ def find_new_defaults(block: object, edition: int | None = None) -> dict[str, An
         new.key: new.value
         for new in NEW_BLOCK_DEFAULTS
         if block.get("kind") == new.kind and new.only_with.items() <= block.items()
-        if edition is None or edition >= new.edition
+        if has_change(edition, new.change)
     }

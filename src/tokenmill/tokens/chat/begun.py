@@ -6,19 +6,18 @@ A chat template may ask for today's date, and earlier releases gave every tool a
 import copy
 import datetime
 
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.run_folder.reading import find_output_revision, find_run_start
+from tokenmill.run_folder.reading import find_run_start
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
-
-_TOOLS_AS_GIVEN_REVISION = 7
 
 
 def keep_begun_prompts(tokenizer: Tokenizer, task: Task, date: datetime.datetime | None = None) -> Tokenizer:
     """Return a tokenizer with which a later or a repaired shard gets the prompts that its job began with."""
     tokenizer = with_run_date(tokenizer, task, date)
-    if find_output_revision(task) >= _TOOLS_AS_GIVEN_REVISION:
+    if has_change(task, Change.TOOLS_AS_GIVEN):
         return tokenizer
     begun = copy.copy(tokenizer)
     begun.completes_tools = True

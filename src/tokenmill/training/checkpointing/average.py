@@ -19,9 +19,9 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
 from tokenmill.models.origins import KnownModel, naming_job
 from tokenmill.models.tuning import MergePart, Tuning, TuningStage
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.checkpointing.masters import exact_name
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 __all__ = ["AverageConfig", "run"]
 
-_HISTORY_REVISION = 8
 _PROMPT_KEYS = ("system_prompt", "chat_template_kwargs", "has_tools")
 """The part of a fine-tuning's record that holds for a merge. Its verdict and answers are of other weights."""
 
@@ -157,7 +156,7 @@ def run(config: AverageConfig, task: Task) -> None:
     for source in sources:
         source.verify()
     record = [{"step": step, "share": share} for step, share in zip(steps, shares, strict=True)]
-    has_history = bool(config.config_from) or find_output_revision(task) >= _HISTORY_REVISION
+    has_history = bool(config.config_from) or has_change(task, Change.MERGE_HISTORY)
     extra = {**_select_extra(main.state, has_history=has_history), "average_of": record}
     if has_history:
         extra[MERGE_KEY] = list(map(_record_part, sources, shares))

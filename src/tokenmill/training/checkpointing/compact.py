@@ -12,16 +12,10 @@ from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.quota.sharing import share_file
-from tokenmill.run_folder.reading import find_output_revision
 
 __all__: list[str] = []
 
 _PART_ROWS = 1024
-
-
-def stores_compactly(task: Task) -> bool:
-    """Return false if an earlier release began the job or its original, whose bytes are written again."""
-    return find_output_revision(task) > 3
 
 
 def write_compact_shard(folder_url: str, rank: int, boxes: dict[str, Box]) -> dict[str, Any]:

@@ -24,14 +24,13 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.compact import (
     share_shards,
-    stores_compactly,
     write_compact_shard,
 )
 from tokenmill.training.checkpointing.pretrained_config import (
@@ -42,7 +41,6 @@ from tokenmill.training.checkpointing.processor import keeps_encoders, pack_smal
 
 __all__: list[str] = []
 
-_PROCESSOR_REVISION = 7
 _External = HfModel | GgufModel
 
 
@@ -53,11 +51,11 @@ def import_input(config: ModelImportConfig, task: Task) -> None:
         task.log.info("%s", model.config.transformers.describe())
     folder = storage.join(task.progress_url, "imported")
     sources = SourceFiles(folder) if config.in_place else None
-    importer = _Importer(model, config, sources, is_compact=stores_compactly(task))
+    importer = _Importer(model, config, sources, is_compact=has_change(task, Change.COMPACT_IMPORTS))
     written = importer.write(folder, tokenizer, task.progress_meter())
     _adopt(task, written)
     share_shards(task, written)
-    if _is_multimodal(model) and tokenizer is not None and find_output_revision(task) >= _PROCESSOR_REVISION:
+    if _is_multimodal(model) and tokenizer is not None and has_change(task, Change.IMPORTED_PROCESSOR):
         tokenizer = pack_small_files(tokenizer, model.folder_url)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:

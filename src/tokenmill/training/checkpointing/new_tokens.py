@@ -37,10 +37,9 @@ from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.tuning import HISTORY_REVISION
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.reading import find_output_revision
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.new_tokens import GrownTokenizer, NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.origins import grown_tokenizer_at
@@ -192,7 +191,7 @@ def run(config: NewTokens, task: Task) -> None:
     old = load_tokenizer(task.inputs("tokenizer"))
     grown = add_tokens(old, config)
     weights, state = grow_model(source, old, grown)
-    if TUNING_KEY in source.state.extra and find_output_revision(task) >= HISTORY_REVISION:
+    if TUNING_KEY in source.state.extra and has_change(task, Change.TUNING_HISTORY):
         state = replace(state, extra={**state.extra, TUNING_KEY: source.state.extra[TUNING_KEY]})
     publish_weights(task, weights, state, shard_bytes=SHARD_BYTES)
     for name, data in files_of(grown.tokenizer).items():

@@ -29,7 +29,7 @@ _HEAD_BYTES = 4096
 def convert_document(data: bytes, max_bytes: int, *, marks_all: bool = True) -> tuple[str, str]:
     """Return the format and the text of a file that unpacks to at most ``max_bytes``.
 
-    Without ``marks_all``, text that a cell or a style of Word raises stays unmarked, as in ledger revision 9.
+    Without ``marks_all``, text that a cell or a style of Word raises stays unmarked, as in older jobs.
     """
     anydoc = optional("anydoc", "reading office documents")
     boxes = ""

@@ -1,0 +1,153 @@
+"""The table of changes that stored runs must not get, and ``has_change``, which looks them up.
+
+- A run records its *edition*, which decides what jobs a recipe has. The run keeps these jobs.
+- A job records its *revision*, which decides what bytes its entry writes. A later shard, a repair and a
+  repetition of the job therefore write the same bytes again.
+
+The layout of a job's folder is no part of either. It has ``ledger.FORMAT``, and a repetition gets today's.
+
+>>> has_change(5, Change.SCORED_TOOL_CALLS), has_change(6, Change.SCORED_TOOL_CALLS)
+(False, True)
+"""
+
+import enum
+import weakref
+
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.ledger import JobFolder, open_job_folder
+from tokenmill.run_folder.reading import folders_of, list_originals
+
+__all__: list[str] = []
+
+
+class _Since:
+    """The first edition, or else the first revision, that has a change."""
+
+    def __init__(self, *, edition: int = 0, revision: int = 0) -> None:
+        self.edition = edition
+        self.revision = revision
+
+
+class Change(enum.Enum):
+    """A change of behaviour. Those of the shipped recipes' files are in ``configs/recipes/earlier``."""
+
+    SECOND_BLOCK_VERSIONS = _Since(edition=2)
+    """The block ``pii`` and the fast extractor default to their version 2."""
+    SOURCES_AS_LISTED = _Since(edition=2)
+    """Tokenizing by source takes each listed path as one source."""
+    YIELD_OF_OTHER_CRAWLS = _Since(edition=3)
+    """A budget expects more text of pages that are not from Common Crawl."""
+    RECORDED_RUNS = _Since(edition=3)
+    """``run_recipe`` writes a record of the run."""
+    MORE_CRAWLERS_IN_BLOCKS = _Since(edition=4)
+    """The blocks ``consent`` and ``robots_txt`` know three more crawlers, and accept typos in robots.txt."""
+    EVALUATION_DEFAULTS = _Since(edition=5)
+    """``tokenmill evaluate`` gave these defaults to every folder, before it recorded the edition."""
+    HELDOUT_BY_NEAR_COPIES = _Since(edition=6)
+    """A fine-tuning's rows are split by near-copies, and enough are held out unless a share is written."""
+    EXACT_VALIDATION_INTERVAL = _Since(edition=6)
+    """A fine-tuning keeps a written validation interval even if the run is short."""
+    EXPORTED_PROMPT_DEFAULTS = _Since(edition=6)
+    """An export writes the prompt defaults of a training run into the chat template."""
+    TRAINED_PROMPT = _Since(edition=6)
+    """A job that chats with a checkpoint uses the prompt settings that it was trained with."""
+    MODELS_READ_IN_PLACE = _Since(edition=6)
+    """Evaluations and exports read an external model without copying it."""
+    SCORED_TOOL_CALLS = _Since(edition=6)
+    """An evaluation scores the conversations that end in a tool call."""
+    SECOND_LICENCE_VERSION = _Since(edition=7)
+    """The reader of source code no longer ignores licence terms that it does not recognize."""
+    YIELD_BY_FILE_KIND = _Since(edition=7)
+    """A budget expects no text of skipped files, and little of Office files."""
+    EXACT_EXPORTED_TOKENIZER = _Since(edition=8)
+    """An export names a tokenizer class with which transformers gives the ids of the training run."""
+    PAGES_WITHOUT_STUBS = _Since(edition=9)
+    """``sample://pages`` stands for ``sample://pages-v2``."""
+    INHERITED_SEED = _Since(edition=9)
+    """A training run that continues a checkpoint's data inherits its seed."""
+
+    PROVENANCE = _Since(revision=2)
+    """Token shards record where each document came from."""
+    CONSENT_METADATA = _Since(revision=3)
+    """Pages have their opt-outs and licence as metadata."""
+    COMPACT_IMPORTS = _Since(revision=4)
+    """An import stores weights in 16 bits if that rounds none."""
+    MORE_CRAWLERS_IN_TAGS = _Since(revision=5)
+    """The tags and headers of three more crawlers are opt-outs."""
+    NESTED_NAMES = _Since(revision=6)
+    """Readers find ids and URLs below other keys, as in ``metadata.url``."""
+    TUNING_HISTORY = _Since(revision=7)
+    """A tuned model records all its stages, and an adapter records its base."""
+    EXAMPLE_FACTS = _Since(revision=7)
+    """Examples record that validation rows were given, and that all rows have tools."""
+    IMPORTED_PROCESSOR = _Since(revision=7)
+    """The import of a multimodal model keeps the files of its processor."""
+    CURRENCY = _Since(revision=7)
+    """An amount of money in a workbook keeps its currency and decimal places."""
+    BEST_STEP_FROM_START = _Since(revision=7)
+    """The choice of a fine-tuning's best step compares with step 0, which ``keep_best`` may keep."""
+    TOOLS_AS_GIVEN = _Since(revision=7)
+    """A chat template gets the tools without an added description."""
+    DOCUMENT_FOLDERS = _Since(revision=8)
+    """In a folder of documents, nested READMEs are read, and the encodings of text files are guessed."""
+    WHOLE_WIKI_SENTENCES = _Since(revision=8)
+    """A sentence of wikitext that lacks the words of a template is left out."""
+    MERGE_HISTORY = _Since(revision=8)
+    """An average of checkpoints records the history of its parts."""
+    SOURCE_WEIGHTS = _Since(revision=9)
+    """Examples record the weights of their sources, for the card of a model that is tuned on them."""
+    WHOLE_FILES = _Since(revision=10)
+    """Readers keep repeated and unnamed columns, and all else that ``Account.reads_whole_files`` lists."""
+    KEPT_ROWS = _Since(revision=10)
+    """Documents record the columns of their rows, which deduplication and batch inference hand on whole."""
+    FILTER_READS_AS_KEY_MAKER = _Since(revision=10)
+    """The filter of a deduplication reads its files as the job did that made the keys."""
+    EXACT_REPETITIONS = _Since(revision=10)
+    """A repetition has exactly the changes of its original, even if that is a repetition too."""
+
+
+_ONCE_NOT_REPEATED = (
+    Change.PROVENANCE,
+    Change.CONSENT_METADATA,
+    Change.MORE_CRAWLERS_IN_TAGS,
+    Change.NESTED_NAMES,
+)
+"""Before ``EXACT_REPETITIONS``, a repetition had these by its own revision. A stored one still does."""
+
+_revisions: weakref.WeakKeyDictionary[JobFolder, list[int]] = weakref.WeakKeyDictionary()
+
+
+def has_change(subject: Task | JobFolder | int | None, change: Change) -> bool:
+    """Return whether a recipe or a job has a change.
+
+    Args:
+        subject: for a change of an edition, the recipe's edition, where None is today's. For a change of a
+            revision, the job's folder or one of its tasks.
+        change: the row of the table.
+    """
+    since = change.value
+    if subject is None or isinstance(subject, int):
+        assert since.edition, f"{change} depends on a job, not on an edition"
+        return subject is None or subject >= since.edition
+    assert since.revision, f"{change} depends on an edition, not on a job"
+    folder = subject if isinstance(subject, JobFolder) else open_job_folder(subject)
+    revision, *originals = _read_revisions(folder)
+    while originals and revision >= Change.EXACT_REPETITIONS.value.revision:
+        revision = originals.pop(0)
+    # Any originals that remain are those of an earlier release's repetition, which went back only one run.
+    if originals and change not in _ONCE_NOT_REPEATED:
+        revision = originals[0]
+    return revision >= since.revision
+
+
+def _read_revisions(folder: JobFolder) -> list[int]:
+    """Return the revision of a job, of the job that it repeats, and so on. A worker reads them only once."""
+    if folder not in _revisions:
+        revisions = [folder.revision]
+        for run_url in list_originals(folder.run_url):
+            original = folders_of(run_url).get(folder.job.name)
+            if original is None:
+                break
+            revisions.append(original.revision)
+        _revisions[folder] = revisions
+    return _revisions[folder]
