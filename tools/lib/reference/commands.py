@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from tools.lib.reference.shared_options import OptionGroup, OptionTables, Row
 from typer.main import get_command
 
 from tokenmill.api.arguments import DRY_RUN
@@ -21,6 +22,16 @@ from tokenmill.editing.lookup import SECTIONS
 from tokenmill.evaluation.tasks.suites import SUITES
 
 _COMMON_OPTIONS = ("--json", "--quiet", "--debug")
+_HEAD = ("option", "default", "meaning")
+_GROUPS = (
+    OptionGroup("Executor options", "run", ("--executor",)),
+    OptionGroup("SLURM options", "run", ("--account",)),
+    OptionGroup("Driver options", "run", ("--detach", "--controller", "--notify", "--prometheus")),
+    OptionGroup("Run options", "run", ("--set", "--hardware", "--release", "--details", "--trust-run")),
+    OptionGroup("Model options", "generate", ("--device", "--plain", "--allow-module")),
+    OptionGroup("Sampling options", "generate", ("--temperature",)),
+    OptionGroup("Options for reading a whole run", "verify", ("--work-dir",)),
+)
 _SOURCES: dict[str, str | list[str]] = {
     "recipe": "recipe",
     "recipes name": "recipe",
@@ -68,10 +79,12 @@ def format_commands_page() -> str:
     """Return the page with every command and its options."""
     commands = dict(_walk_commands(get_command(app), ""))
     common = [each for each in commands["run"].params if each.opts[0] in _COMMON_OPTIONS]
+    del commands[""]
+    tables = OptionTables(_HEAD, {name: _list_rows(command) for name, command in commands.items()}, _GROUPS)
     rows = [(f"[`{name}`](#tokenmill-{name})", format_text(line)) for name, line in COMMANDS.items()]
     return join_blocks(
         "# Commands",
-        "`tokenmill COMMAND --help` prints the same in a terminal.",
+        "`tokenmill COMMAND --help` prints all options of a command, including the shared ones.",
         format_table(["command", "purpose"], rows),
         "Some commands have further names:",
         format_table(
@@ -82,8 +95,9 @@ def format_commands_page() -> str:
             ],
         ),
         "Every command takes these options:",
-        _format_parameters(common),
-        *(_format_command(name, command) for name, command in commands.items() if name),
+        format_table(_HEAD, map(_format_row, common)),
+        *(_format_command(name, command, tables) for name, command in commands.items()),
+        *tables.format_shared(),
     )
 
 
@@ -123,17 +137,16 @@ def _find_source(command: str, parameter: Any) -> str | list[str] | None:
     return [getattr(choice, "value", choice) for choice in getattr(kind, "choices", None) or ()]
 
 
-def _format_command(name: str, command: Any) -> str:
-    arguments, options = _split_parameters(command)
+def _format_command(name: str, command: Any, tables: OptionTables) -> str:
+    arguments, _ = _split_parameters(command)
     usage = " ".join(["tokenmill", name, *map(_format_usage, arguments), "[OPTIONS]"])
     paragraphs = inspect.cleandoc(command.help or "").replace("\b", "").split("\n\n")
-    own = [each for each in options if each.opts[0] not in _COMMON_OPTIONS]
     return join_blocks(
         f"## tokenmill {name}",
         f"```text\n{usage}\n```",
         *map(format_text, paragraphs),
         f"```text\ntokenmill {EXAMPLES[name]}\n```",
-        _format_parameters([*arguments, *own]),
+        tables.format_own(name),
         _format_other_names(name, command),
     )
 
@@ -156,10 +169,17 @@ def _format_usage(parameter: Any) -> str:
     return str(parameter.metavar or (f"{name}..." if parameter.nargs == -1 else name))
 
 
-def _format_parameters(parameters: list[Any]) -> str:
-    rows = []
-    for each in parameters:
-        is_shown = each.show_default and each.default is not None and each.default is not False
-        default = "required" if each.required else format_code(str(each.default) if is_shown else "")
-        rows.append((format_code(_format_usage(each)), default, format_text(each.help or "")))
-    return format_table(["option", "default", "meaning"], rows)
+def _list_rows(command: Any) -> list[Row]:
+    """Return the arguments and options of a command, without the options of every command."""
+    arguments, options = _split_parameters(command)
+    own = [option for option in options if option.opts[0] not in _COMMON_OPTIONS]
+    return [_format_row(parameter) for parameter in [*arguments, *own]]
+
+
+def _format_row(parameter: Any) -> Row:
+    default = ""
+    if parameter.required:
+        default = "required"
+    elif parameter.show_default and parameter.default is not None and parameter.default is not False:
+        default = format_code(str(parameter.default))
+    return format_code(_format_usage(parameter)), default, format_text(parameter.help or "")

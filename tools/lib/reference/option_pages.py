@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
+from tools.lib.reference.shared_options import OptionGroup, OptionTables, Row
 
 from tokenmill.config.values import load_entry
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
@@ -29,6 +30,20 @@ _INTRODUCTIONS = {
     f"`tokenmill fields KIND` prints the same. {_LEGEND}",
     "entries.md": "# Entry options\n\nThe functions that a job names as its `entry`, and the keys of their "
     f"`config`.\n`tokenmill fields ENTRY` prints the same. {_LEGEND}",
+}
+_HEAD = ("key", "type", "default", "meaning")
+_GROUPS = {
+    "entries.md": (
+        OptionGroup("Compute options", "TrainerConfig", ("triton",)),
+        OptionGroup("Training loop options", "TrainerConfig", ("optimizer",)),
+        OptionGroup("Alignment options", "OfflineConfig", ("nf4",)),
+        OptionGroup("Fine-tuning options", "OfflineConfig", ("lora",)),
+        OptionGroup("Learning rate decay options", "OfflineConfig", ("min_ratio",)),
+        OptionGroup("Batch options of SFT and DPO", "OfflineConfig", ("batch_sequences",)),
+        OptionGroup("Sampling and scoring options", "OnPolicyConfig", ("rewards",)),
+        OptionGroup("Options of every reward", "ModelReward", ("weight",)),
+        OptionGroup("Options of every environment", "CustomAgent", ("weight",)),
+    )
 }
 _MAX_LINKS = 10
 """A key that takes more classes than this links to their page."""
@@ -55,8 +70,8 @@ def format_option_pages(recipe: Schema, site: Schema, entries: Mapping[str, type
     for name in shown.values():
         pages.add_class(name, "entries.md")
     first = {
-        "recipes.md": pages.format_keys(recipe, "recipes.md"),
-        "sites.md": pages.format_keys(site, "sites.md"),
+        "recipes.md": format_table(_HEAD, pages.list_rows(recipe, "recipes.md")),
+        "sites.md": format_table(_HEAD, pages.list_rows(site, "sites.md")),
         "entries.md": join_blocks(*_format_entries(shown, pages)),
     }
     return {
@@ -91,13 +106,16 @@ class _Pages:
         )
 
     def format_sections(self, page: str) -> Iterator[str]:
-        for name, section in self._sections.items():
-            if section.page == page:
-                table = self.format_keys(self._classes[name], page) or "It has no options."
-                yield join_blocks(f"## {section.heading}", section.text, table)
+        sections = {name: section for name, section in self._sections.items() if section.page == page}
+        rows = {name: self.list_rows(self._classes[name], page) for name in sections}
+        tables = OptionTables(_HEAD, rows, _GROUPS.get(page, ()))
+        for name, section in sections.items():
+            table = tables.format_own(name) or "It has no options."
+            yield join_blocks(f"## {section.heading}", section.text, table)
+        yield from tables.format_shared()
 
-    def format_keys(self, schema: Schema, page: str) -> str:
-        rows = []
+    def list_rows(self, schema: Schema, page: str) -> list[Row]:
+        rows: list[Row] = []
         for name, key in schema["properties"].items():
             if "doNotSuggest" in key or (name, page) == ("kind", "blocks.md"):
                 continue
@@ -106,7 +124,7 @@ class _Pages:
                 default = default[:_MAX_DEFAULT_CHARACTERS] + "..."
             kind = "[an entry](entries.md)" if name == "entry" else self._format_type(key, page)
             rows.append((f"`{name}`", kind, format_code(default), format_text(key.get("description", ""))))
-        return format_table(["key", "type", "default", "meaning"], rows)
+        return rows
 
     def _format_type(self, key: Schema, page: str) -> str:
         text = format_text(describe_type(key).replace(" | ", ", "))
