@@ -7,7 +7,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 
 
 class Looped(Decoder):
-    """The embedding is added anew in every loop."""
+    """The embedding is added again in every loop."""
 
     def __init__(self, config: TransformerConfig, num_loops: int = 3) -> None:
         super().__init__(config)
