@@ -22,13 +22,14 @@ import hypothesis
 import pytest
 from folder_times import FolderTimes
 from hypothesis.internal.conjecture import providers
-from own_home import enter_empty_home, remove_downloads
+from own_cluster import has_slurm, start_cluster
+from own_home import enter_empty_home, get_user_environment, remove_downloads
 from resuming import Resuming
 
 from tokenmill import storage, telemetry
 
 collect_ignore = ["support"]
-pytest_plugins = ["shortcuts", "tiers"]
+pytest_plugins = ["shortcuts", "tiers", "scheduling", "live_results"]
 
 HOME = enter_empty_home()
 
@@ -173,6 +174,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options that ``tools/test`` uses."""
     parser.addoption("--passed-file", type=Path, help="skip the tests in this file, and add those that pass")
     parser.addoption("--folder-times", action="store_true", help="print the time of the tests by folder")
+    parser.addoption("--start-cluster", action="store_true", help="start SLURM for the tests that need it")
+    parser.addoption("--peers", type=Path, metavar="FOLDER", help="folder of other implementations")
+    parser.addoption("--offline", action="store_true", help="skip the programs that download")
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Send the user's variables to a worker of xdist; as JSON, since they need not be valid UTF-8."""
+    node.workerinput["user_environment"] = json.dumps(get_user_environment(node.config))
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -241,11 +251,30 @@ def default_fast_paths() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def real_slurm() -> str:
+def cluster_variables(pytestconfig: pytest.Config) -> Iterator[dict[str, str]]:
+    """Variables of the cluster that ``--start-cluster`` starts for this process, at its first use."""
+    if pytestconfig.getoption("--start-cluster") and has_slurm():
+        with start_cluster(get_user_environment(pytestconfig)) as variables:
+            yield variables
+    else:
+        yield {}
+
+
+@pytest.fixture(scope="module")
+def own_cluster(cluster_variables: dict[str, str]) -> Iterator[None]:
+    """Set the variables of that cluster until the end of the file, so that other files see no cluster."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in cluster_variables.items():
+            patch.setenv(name, value)
+        yield
+
+
+@pytest.fixture(scope="module")
+def real_slurm(own_cluster: None) -> str:
     """Path of the real cluster's slurm.conf; skips the test if no cluster runs."""
     conf = os.environ.get("SLURM_CONF", "")
     if not conf:
-        pytest.skip("no SLURM cluster: start one with slurm/local_cluster/start and source its env.sh")
+        pytest.skip("no SLURM cluster: install SLURM with sudo .ci/run --install, and pass --start-cluster")
     answer = subprocess.run(["scontrol", "ping"], capture_output=True, text=True, check=False, timeout=30)
     if "is UP" not in answer.stdout:
         pytest.skip(f"the SLURM cluster of {conf} does not answer: {answer.stdout}{answer.stderr}")

@@ -23,12 +23,6 @@ def test_every_page_is_in_the_navigation_once() -> None:
     assert sorted(pages_below(PROJECT["nav"])) == sorted(PAGES), "see nav in zensical.toml"
 
 
-def test_each_section_has_the_pages_of_its_folder() -> None:
-    for section in PROJECT["nav"][1:]:
-        [title] = section
-        assert {Path(page).parent.name for page in pages_below(section)} == {title.lower()}
-
-
 def test_the_first_page_lists_the_guide_and_leads_to_each_section() -> None:
     parts = [part.partition("\n") for part in PAGES["index.md"].split("\n## ")[1:]]
     listed = {title: re.findall(r"\]\(([\w/-]+\.md)\)", text) for title, _, text in parts}

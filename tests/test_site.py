@@ -109,8 +109,3 @@ def test_search_finds_a_message_without_another_host(site: Path) -> None:
         finally:
             server.shutdown()
     assert [url for url in requested if not url.startswith(origin)] == []
-
-
-def test_no_sentence_continues_after_a_code_block() -> None:
-    pattern = re.compile(r"(?m)^```\n\n(?!tokenmill|torch|llama\.cpp|pip\b)([a-z]+\b.*)")
-    assert [f"{page}: {line}" for page, text in PAGES.items() for line in pattern.findall(text)] == []

@@ -8,7 +8,9 @@ import pytest
 
 
 def folder_of(test_id):
-    """The folder of a test, at most two levels deep."""
+    """The folder of a test, at most two levels deep. The programs of tools/ count as that folder."""
+    if test_id.startswith("tests/test_programs.py"):
+        return "tools"
     return "/".join(PurePosixPath(test_id.partition("::")[0]).parent.parts[:2]) or "."
 
 

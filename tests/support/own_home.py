@@ -4,6 +4,7 @@ Programs that tests start inherit it, and so do SLURM tasks, which are given ``H
 """
 
 import atexit
+import json
 import os
 import re
 import shutil
@@ -11,13 +12,21 @@ import site
 import tempfile
 from pathlib import Path
 
-__all__ = ["enter_empty_home", "remove_downloads"]
+__all__ = ["enter_empty_home", "get_user_environment", "remove_downloads"]
 
 _USER_SETTING = re.compile(
     r"XDG_\w+_HOME|HF_(\w+_)?(HOME|CACHE|TOKEN|TOKEN_PATH|ENDPOINT)|HUGGING_?FACE_HUB_(CACHE|TOKEN)"
     r"|(NUMBA|TRITON)_CACHE_DIR|CUDA_CACHE_PATH|TORCH_HOME|TRITON_HOME|NLTK_DATA"
 )
 """Variables that would lead a program back to the user's files or account."""
+_ENVIRONMENT_AT_START = dict(os.environ)
+
+
+def get_user_environment(config) -> dict[str, str]:
+    """Return a copy of the variables with which the user has started pytest."""
+    if hasattr(config, "workerinput"):  # a worker of xdist starts in the empty home of its controller
+        return json.loads(config.workerinput["user_environment"])
+    return dict(_ENVIRONMENT_AT_START)
 
 
 def enter_empty_home() -> Path:

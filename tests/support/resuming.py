@@ -1,7 +1,7 @@
 """A plugin of pytest that continues where an earlier call stopped: ``pytest --passed-file=PATH``."""
 
 import pytest
-from tools.lib.tiers.passed import PassedFile
+from tools.lib.passed import PassedFile
 
 
 class Resuming:
@@ -26,7 +26,8 @@ class Resuming:
         items[:] = [item for item in items if item.nodeid not in passed]
 
     def pytest_runtest_logreport(self, report):
-        if self._is_worker or not report.passed:
+        is_known_miss = report.skipped and hasattr(report, "wasxfail")
+        if self._is_worker or not (report.passed or is_known_miss):
             return
         if report.when == "call":
             self._calls_passed.add(report.nodeid)

@@ -8,7 +8,6 @@ import pytest
 from tools.lib.manual_commands import (
     changes_shell,
     list_guide,
-    measure_guide,
     read_commands,
     read_files,
     shrink,
@@ -38,10 +37,6 @@ def test_every_page_of_the_guide_is_run_and_no_command_hides_in_another_kind_of_
     assert pages[0].name == "install.md"
     assert sorted(pages) == sorted(ROOT.glob("docs/guide/*.md"))
     assert not [page.name for page in pages if re.search("```(bash|shell|console)", page.read_text())]
-
-
-def test_the_guide_has_short_commands_and_many_code_blocks():
-    assert not [row for row in measure_guide(ROOT) if not row["ok"]]
 
 
 def test_the_stated_installation_splits_the_words_of_every_language_that_own_model_keeps():

@@ -1,20 +1,30 @@
-"""The table of programs, and the verdicts on them."""
+"""The parts of tests/test_programs.py: a program must not pass or be skipped by mistake."""
 
 import json
+import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
-from tools.lib.program import ROOT, new_row, report
-from tools.lib.tiers.needs import find_obstacle
-from tools.lib.tiers.parsing import find_error
-from tools.lib.tiers.steps import Step
-from tools.lib.tiers.verdicts import judge
+from tool_runs.needs import is_met
+from tool_runs.parsing import find_error
+from tool_runs.results import check_result
+from tools.lib.program import ROOT, new_row, report, timed_row
+from tools.lib.steps import Program
+
+RIGHT = new_row("lost", 0, "rows", at_most=0)
+WRONG = new_row("lost", 1, "rows", at_most=0)
+LATE = timed_row("start", 9, "s", at_most=5)
+KNOWN = RIGHT | {"known_miss": "the model is tiny"}
 
 
 @pytest.mark.slow
 def test_every_parser_accepts_its_arguments():
-    output = subprocess.check_output([sys.executable, "-m", "tools.lib.tiers.parsing"], cwd=ROOT, text=True)
+    env = os.environ | {"PYTHONPATH": str(ROOT / "tests/support")}
+    output = subprocess.check_output(
+        [sys.executable, "-m", "tool_runs.parsing"], cwd=ROOT, env=env, text=True
+    )
     assert json.loads(output.splitlines()[-1]) == {}
 
 
@@ -25,39 +35,41 @@ def test_a_parser_is_tried_without_the_work(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("code", "row", "outcome"),
+    ("code", "rows", "expected"),
     [
-        (0, new_row("lost", 0, "rows", at_most=0), "passed"),
-        (1, new_row("lost", 0, "rows", at_most=0), "failed"),
-        (1, new_row("lost", 1, "rows", at_most=0), "failed"),
-        (0, new_row("lost", 1, "rows", at_most=0), "failed"),
-        (1, new_row("start", 5.001, "CPU s", 1, at_most=5), "passed"),
-        (1, new_row("decode", 50, "tokens/s", ratio=0.5, at_least=1), "passed"),
-        (-9, new_row("start", 9, "s", at_most=5), "failed"),
-        (1, new_row("the run completes", 3, "s", ok=False), "failed"),
-        (1, new_row("a clear message", 3, "s", at_most=5, ok=False), "failed"),
-        (1, new_row("memory", 9, "MB", at_most=5), "passed"),
-        (0, None, "failed"),
-        (None, None, "failed"),
+        (0, [RIGHT], None),
+        (1, [RIGHT], pytest.fail.Exception),
+        (1, [WRONG], pytest.fail.Exception),
+        (0, [WRONG], pytest.fail.Exception),
+        (0, [], pytest.fail.Exception),
+        (3, [], pytest.skip.Exception),
+        (1, [new_row("start", 9, "s", at_most=5)], pytest.fail.Exception),
+        (1, [LATE], pytest.xfail.Exception),
+        (-9, [LATE], pytest.fail.Exception),
+        (0, [KNOWN], pytest.xfail.Exception),
+        (1, [KNOWN, LATE, WRONG], pytest.fail.Exception),
     ],
 )
-def test_results_decide_and_times_do_not(code, row, outcome):
-    output = "a line\n" + (json.dumps({"name": "x", "rows": [row]}) if row else "")
-    assert judge(Step(name="x", job="long", seconds=1, timed="^memory"), code, output).outcome == outcome
+def test_only_a_declared_miss_is_excused(code, rows, expected):
+    output = "a line\n" + json.dumps({"name": "x", "rows": rows})
+    raised = None
+    try:
+        check_result(Program(name="x", job="long", seconds=1, skip_code=3), code, output)
+    except (pytest.fail.Exception, pytest.skip.Exception) as outcome:
+        raised = type(outcome)
+    assert raised is expected
 
 
-@pytest.mark.parametrize(
-    ("fields", "reason"),
-    [
-        ({"arguments": "{data}/text"}, "outside data"),
-        ({"arguments": "--peer {peers}/trl/bin/python"}, "--peers FOLDER with trl"),
-        ({"needs": ["package:json", "package:surely_absent"]}, "package surely_absent"),
-        ({"needs": ["network"]}, "--offline"),
-    ],
-)
-def test_a_skip_has_its_reason(tmp_path, monkeypatch, fields, reason):
+def test_only_what_is_missing_is_a_reason_to_skip(tmp_path, monkeypatch):
     monkeypatch.setenv("TOKENMILL_SHARED", str(tmp_path))
-    assert reason in find_obstacle(Step(name="x", job="long", seconds=1, **fields), tmp_path, is_offline=True)
+    (tmp_path / "trl").mkdir()
+    config = SimpleNamespace(getoption={"--peers": tmp_path, "--offline": True}.get)
+    needs = ["package:json", "package:absent", "program:sh", "network", "hub:a/b"]
+    program = Program(
+        name="x", job="long", seconds=1, arguments="{data} {peers}/trl/bin {peers}/daft", needs=needs
+    )
+    missing = [need for need in program.all_needs if not is_met(need, config)]
+    assert missing == ["peer:daft", "package:absent", "network", "hub:a/b", "data"]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 import transformers
 from tools.lib import alignment_jobs as jobs
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.runs import print_versions
 
 from tokenmill.alignment import sft
@@ -81,7 +81,7 @@ def compare_tuning(folder: Path, ids: list[int], work: Path, num_steps: int) -> 
     gap = torch.tensor(gaps).max().item()  # max() would pass over a NaN
     return [
         new_row(f"largest difference of {num_steps} losses of SFT", gap, "nats", 8, at_most=1e-4),
-        new_row("speed of SFT through transformers", speed, "times tokenmill's own", 3, at_least=0.8),
+        timed_row("speed of SFT through transformers", speed, "times tokenmill's own", 3, at_least=0.8),
     ]
 
 
@@ -121,7 +121,7 @@ def compare_decoding(folder: Path, ids: list[int]) -> list[Row]:
             "",
             at_most=0,
         ),
-        new_row(f"decoding {NUM_SEQUENCES} sequences", speed, "tokens/s", 1, **figures),
+        timed_row(f"decoding {NUM_SEQUENCES} sequences", speed, "tokens/s", 1, **figures),
     ]
 
 

@@ -34,7 +34,17 @@ from pathlib import Path
 from typing import Any
 
 from tools.lib.cluster import Cluster, running_cluster
-from tools.lib.program import CLUSTER, Row, exit_on_sigterm, machine, new_parser, new_row, report, work_folder
+from tools.lib.program import (
+    CLUSTER,
+    Row,
+    exit_on_sigterm,
+    machine,
+    new_parser,
+    new_row,
+    report,
+    timed_row,
+    work_folder,
+)
 
 INPUTS = ("documents", "conversations", "preferences", "items")
 
@@ -60,12 +70,12 @@ def rows_of(found: Mapping[str, Any], seconds: float) -> Iterator[Row]:
     for stage in budget["stages"]:
         yield new_row(stage["name"], stage["took"], "s", 0, peer=round(stage["seconds"]))
     ratio = round(seconds / budget["seconds"], 2)
-    yield new_row(
+    yield timed_row(
         "whole run", seconds, "s", 0, peer=budget["seconds"], ratio=ratio, at_least=0.8, at_most=1.15
     )
     [train] = [job for job in found["jobs"] if job["name"] == "train"]
     outcomes = train["outcomes"]
-    yield new_row(f"pretraining: {outcomes}", sum(outcomes.values()), "attempts", at_least=2, at_most=2)
+    yield timed_row(f"pretraining: {outcomes}", sum(outcomes.values()), "attempts", at_least=2, at_most=2)
     yield new_row(
         "jobs that are not complete", len(found["jobs"]) - found["totals"]["complete"], "", at_most=0
     )

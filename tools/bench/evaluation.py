@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.lib import evaluation_job as jobs
-from tools.lib.program import Row, machine, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, machine, new_parser, report, timed_row, work_folder
 
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 
@@ -67,8 +67,8 @@ def rows_of(
     seconds, share = few["cpu_seconds"], many["product_seconds"] / many["cpu_seconds"]
     speed = {"peer": requests / best, "ratio": best / seconds, "at_least": min_ratio}
     return [
-        new_row(work, requests / seconds, "requests/CPU s", **speed),
-        new_row(f"{work}: share of products", share, "", at_least=MIN_SHARE),
+        timed_row(work, requests / seconds, "requests/CPU s", **speed),
+        timed_row(f"{work}: share of products", share, "", at_least=MIN_SHARE),
     ]
 
 
@@ -87,7 +87,7 @@ def whole_share(ours: Mapping[str, Any]) -> Row:
     products, seconds = (
         sum(task[key] for task in ours["tasks"].values()) for key in ("product_seconds", "cpu_seconds")
     )
-    return new_row("all works: share of products", products / seconds, "", at_least=MIN_SHARE)
+    return timed_row("all works: share of products", products / seconds, "", at_least=MIN_SHARE)
 
 
 def growth(few: Mapping[str, Any], many: Mapping[str, Any]) -> Row:
@@ -96,7 +96,7 @@ def growth(few: Mapping[str, Any], many: Mapping[str, Any]) -> Row:
         sum(task["cpu_seconds"] / len(task["items"]) for task in ours["tasks"].values())
         for ours in (few, many)
     ]
-    return new_row(f"an item among {MANY} times as many", cost[1] / cost[0], "times", at_most=MAX_GROWTH)
+    return timed_row(f"an item among {MANY} times as many", cost[1] / cost[0], "times", at_most=MAX_GROWTH)
 
 
 def measure(options: argparse.Namespace, folder: Path) -> list[Row]:
@@ -122,10 +122,10 @@ def measure(options: argparse.Namespace, folder: Path) -> list[Row]:
     best = min(each["peak_bytes"] for each in theirs)
     peak = ours["peak_bytes"]
     rows.append(
-        new_row("peak memory", peak / 1e9, "GB", peer=best / 1e9, ratio=peak / best, at_most=MAX_MEMORY)
+        timed_row("peak memory", peak / 1e9, "GB", peer=best / 1e9, ratio=peak / best, at_most=MAX_MEMORY)
     )
     work = "from the start to the first answer, without loading weights"
-    rows.append(new_row(work, ours["start_seconds"], "CPU s", at_most=START_SECONDS))
+    rows.append(timed_row(work, ours["start_seconds"], "CPU s", at_most=START_SECONDS))
     return [*rows, growth(ours, of_many)]
 
 

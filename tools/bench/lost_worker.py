@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tools.lib.cluster import kill, running_cluster
-from tools.lib.program import TOOLS, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import TOOLS, exit_on_sigterm, new_parser, report, timed_row, work_folder
 from tools.lib.releases.history import RELEASES, unpack
 from tools.lib.runs import PROCESSES, driver_environment, print_versions, wait_until, write_yaml
 
@@ -96,7 +96,7 @@ def main() -> int:
             ]
             now, before = (run.result() for run in runs)
             limit = round(before + POLL_SECONDS, 1)
-            rows.append(new_row(f"{executor}, {fault}", now, "s", 1, peer=round(before, 1), at_most=limit))
+            rows.append(timed_row(f"{executor}, {fault}", now, "s", 1, peer=round(before, 1), at_most=limit))
     return report("bench/lost_worker", rows, table=True)
 
 

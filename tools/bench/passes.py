@@ -19,7 +19,7 @@ from typing import Any
 from unittest import mock
 
 from tools.lib.pass_runs import make_run, read_pages
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, new_parser, report, timed_row, work_folder
 from tools.lib.runs import job_spec, print_versions
 
 from tokenmill.api.removal import decoding
@@ -110,7 +110,7 @@ def time_passes(run: Path) -> list[Row]:
     RunSearch(str(run), "clean").find("health", 10, runner)
     shutil.rmtree(run / "inspect")
     return [
-        new_row(
+        timed_row(
             f"{name}, {load.num_bytes / 1e6:.3g} MB in {load.num_items} items",
             seconds / load.num_bytes * 1e9,
             "CPU s/GB",

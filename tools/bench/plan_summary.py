@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from tools.lib.program import TOKENMILL, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import TOKENMILL, Row, new_parser, report, timed_row, work_folder
 
 MAX_FACTOR = 3.0
 POLL_SECONDS = 0.5
@@ -39,7 +39,7 @@ def cpu_seconds() -> float:
 def compare(work: str, planned: float, real: float, unit: str) -> Row:
     """Return a row whose value is the plan's, and whose peer is the run's."""
     limits = {"at_least": round(1 / MAX_FACTOR, 2), "at_most": MAX_FACTOR}
-    return new_row(work, planned, unit, 1, peer=round(real, 1), ratio=round(planned / real, 2), **limits)
+    return timed_row(work, planned, unit, 1, peer=round(real, 1), ratio=round(planned / real, 2), **limits)
 
 
 def main() -> int:

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from tools.lib.hosts import SLURMD_TIMEOUT, ClusterError, Hosts, running_hosts
 from tools.lib.long_run import LongRun, StuckError
-from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report
+from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, timed_row
 from tools.lib.runs import print_versions
 
 from tokenmill.executors.nodes.blame import judge_attempt
@@ -188,7 +188,7 @@ def goodput_rows(recovery_seconds: float) -> list[Row]:
             work = f"goodput on {num_gpus:,} GPUs, checkpoint_every_seconds={clock_seconds:.0f}"
             has_aim = (clock_seconds == SHORT_CLOCK_SECONDS) == (num_gpus == LLAMA_GPUS)
             limit = {"at_least": aim} if has_aim else {}
-            rows.append(new_row(work, estimate_goodput(num_gpus, seconds, clock_seconds), "%", 1, **limit))
+            rows.append(timed_row(work, estimate_goodput(num_gpus, seconds, clock_seconds), "%", 1, **limit))
     return rows
 
 

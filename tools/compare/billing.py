@@ -99,7 +99,14 @@ def bill_rows(work: Path, cluster: Cluster, site: Sequence[str]) -> list[Row]:
     close = {"at_least": 0.95, "at_most": 1.05}
     unit = "billing-seconds"
     return [
-        ratio_row("the array in sacct, beside its shards", array, held, "core-seconds", at_most=1.3),
+        ratio_row(
+            "the array in sacct, beside its shards",
+            array,
+            held,
+            "core-seconds",
+            at_most=1.3,
+            depends_on_load=True,
+        ),
         new_row("starts of the gang", sum("-gang-" in each.name for each in starts), "", at_least=2),
         ratio_row("status, beside sacct", 3600 * bill["core_hours"], cores, "core-seconds", **close),
         ratio_row("with weights and usage factor", 3600 * bill["billing_hours"], billed, unit, **close),

@@ -20,7 +20,7 @@ from itertools import zip_longest
 from typing import Any
 
 from tools.lib import datatrove_blocks as blocks
-from tools.lib.program import ROOT, Row, new_parser, new_row, report, shared_data, work_folder
+from tools.lib.program import ROOT, Row, new_parser, new_row, report, shared_data, timed_row, work_folder
 
 from tokenmill.data.datatrove_blocks import _SOURCES, COMPARED, _digest_source
 
@@ -57,7 +57,7 @@ def compare_fineweb(texts: list[str]) -> list[Row]:
     ratio = round(seconds[False] / seconds[True], 1)
     return [
         equality,
-        new_row(
+        timed_row(
             work, seconds[True], "CPU s", 2, peer=round(seconds[False], 2), ratio=ratio, at_least=MIN_SPEEDUP
         ),
     ]

@@ -35,7 +35,7 @@ import huggingface_hub
 import numpy as np
 import torch
 import transformers
-from tools.lib.program import Row, new_parser, new_row, report
+from tools.lib.program import Row, new_parser, new_row, report, timed_row
 from tools.lib.tasks import piece_of
 
 from tokenmill.data.document import Document
@@ -87,7 +87,7 @@ def compared(name: str, samples: dict[str, list[str]], num_rounds: int) -> Itera
         work, error = f"{name}, {len(texts)} {unit}s", float(np.abs(np.subtract(found, wanted)).max())
         yield new_row(work, error, "largest difference", 7, at_most=1e-4)
         ratio = round(speed / best, 2)
-        yield new_row(work, speed, "per CPU second", 2, peer=round(best, 2), ratio=ratio, at_least=1)
+        yield timed_row(work, speed, "per CPU second", 2, peer=round(best, 2), ratio=ratio, at_least=1)
 
 
 def main() -> int:

@@ -33,7 +33,7 @@ import psutil
 from tools.lib import slow_episodes
 from tools.lib.alignment_jobs import CALL, run_job, write_model, write_rows
 from tools.lib.openenv_games import serve_game
-from tools.lib.program import ROOT, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, Row, new_parser, new_row, report, timed_row, work_folder
 
 from tokenmill.alignment.reinforcement import on_policy, sampling
 
@@ -157,7 +157,7 @@ def compare_training(name: str, folder: Path) -> list[Row]:
     steps = [each["step"] for each in records]
     is_whole = steps == [*range(1, int(training["num_steps"]) + 1)]
     return [
-        new_row(f"{name}, gap between the held-out rewards {shown}", gap, "", 2, at_least=0),
+        timed_row(f"{name}, gap between the held-out rewards {shown}", gap, "", 2, at_least=0),
         new_row(
             f"{name}, sampler less trainer", max(e["log_ratio"] for e in records), "nats", 9, at_most=1e-4
         ),
@@ -194,7 +194,7 @@ def compare_slow(folder: Path) -> list[Row]:
         together = sum(map(max, itertools.zip_longest(*slow_episodes.waits, fillvalue=0.0)))
         work = f"slow {name}, sampling over the slowest episode of {slowest:.1f} s"
         peer = round(together / slowest, 2)
-        found.append(new_row(work, seconds[-1] / slowest, "times", 2, peer=peer, at_most=1.3))
+        found.append(timed_row(work, seconds[-1] / slowest, "times", 2, peer=peer, at_most=1.3))
     return found
 
 

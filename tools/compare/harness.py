@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.lib.cluster import kill, running_cluster
-from tools.lib.program import Row, new_parser, new_row, report, shared_data, work_folder
+from tools.lib.program import Row, new_parser, new_row, report, shared_data, timed_row, work_folder
 from tools.lib.runs import (
     driver_environment,
     output_files,
@@ -274,7 +274,7 @@ def main() -> int:
         if not options.no_slurm:
             rows += [run_on_slurm(options), *compare("SLURM", options.work / "slurm", peer)]
         speed = {"peer": round(theirs, 1), "ratio": round(theirs / ours, 2), "at_least": 3}
-        rows.append(new_row(f"CPU time, against batch size {size}", ours, "s", 1, **speed))
+        rows.append(timed_row(f"CPU time, against batch size {size}", ours, "s", 1, **speed))
     return report("compare_harness", rows, table=True)
 
 

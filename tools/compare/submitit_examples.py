@@ -201,12 +201,11 @@ def compare_calls(num_calls: int, work: Path) -> list[Row]:
     """Return the rows of the loop."""
     theirs, ours = (measure_calls(num_calls, side, work) for side in IMPORTS)
     rows = []
-    for unit, limit in (("SLURM jobs", 0.1), ("CPU seconds", 0.2)):
+    for unit, limit, depends_on_load in (("SLURM jobs", 0.1, False), ("CPU seconds", 0.2, True)):
         ratio = ours[unit] / theirs[unit]
         name = f"{num_calls:,} calls of submit"
-        rows.append(
-            new_row(name, ours[unit], unit, 1, peer=round(theirs[unit], 1), ratio=ratio, at_most=limit)
-        )
+        row = new_row(name, ours[unit], unit, 1, peer=round(theirs[unit], 1), ratio=ratio, at_most=limit)
+        rows.append(row | {"depends_on_load": depends_on_load})
     return rows
 
 

@@ -39,7 +39,17 @@ from tools.lib.hub_uploads import WritableHub
 from tools.lib.manual_commands import read_commands
 from tools.lib.manual_pages import expand_variables
 from tools.lib.ollama_server import Ollama, require_programs, serve
-from tools.lib.program import ROOT, TOKENMILL, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import (
+    ROOT,
+    TOKENMILL,
+    Row,
+    exit_on_sigterm,
+    new_parser,
+    new_row,
+    report,
+    timed_row,
+    work_folder,
+)
 from tools.lib.runs import print_versions, run_cli, try_cli, wait_until
 from tools.lib.tuning_rows import Pair, make_pairs, shuffle_answers
 
@@ -246,7 +256,7 @@ class Tasks:
             ours = self._time_sft(ROOT, f"timed/ours-{num_rows}/sft", num_rows)
             peer = self._time_sft(self._earlier, f"timed/earlier-{num_rows}/sft", num_rows)
             fields = {"peer": round(peer, 1), "ratio": round(peer / ours, 2), **limits}
-            yield new_row(f"the default sft on {num_rows} rows", ours, "s", 1, **fields)
+            yield timed_row(f"the default sft on {num_rows} rows", ours, "s", 1, **fields)
 
     def disk(self) -> Iterator[Row]:
         """Runs share their base model, and gc frees it."""

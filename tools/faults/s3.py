@@ -24,7 +24,7 @@ from unittest.mock import patch
 import fsspec
 import yaml
 from tools.lib import injection
-from tools.lib.program import NO_PEER, ROOT, Row, new_row, report
+from tools.lib.program import NO_PEER, ROOT, Row, new_row, report, timed_row
 from tools.lib.quickstart_input import Prepared, prepare
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions, run_cli, write_yaml
 from tools.lib.s3_proxy import Faults, Proxy
@@ -193,7 +193,9 @@ def rows_of(name: str, expected: Mapping[str, str], results: Mapping[str, Result
         identical_row(f"outputs on {name}, {mode}", one.outputs, expected) for mode, one in results.items()
     ]
     calm, spoiled = (sum(results[mode].requests.values()) for mode in ("calm", "faults"))
-    requests = new_row(f"requests on {name}, faults", spoiled, "requests", ok=spoiled <= MAX_REQUESTS * calm)
+    requests = timed_row(
+        f"requests on {name}, faults", spoiled, "requests", ok=spoiled <= MAX_REQUESTS * calm
+    )
     losers = sum(one.false_losers for one in results.values())
     uploads = sum(one.uploads for one in results.values())
     return [

@@ -62,6 +62,8 @@ def affected_tests(root: Path, changed: Iterable[str]) -> list[str]:
 
 
 def _is_test(name: str) -> bool:
+    if name == "tests/test_programs.py":  # its imports do not show what the programs depend on
+        return False
     return re.fullmatch(r"tests/(.*/)?test_\w+\.py", name) is not None
 
 

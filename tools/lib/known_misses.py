@@ -1,6 +1,7 @@
 """Rows that are known to miss their aim; docs/development/verification.md leads to the measurements.
 
 Such a row keeps its aim, and passes within wider bounds, so that its program can still show a regression.
+pytest reports the program as xfailed, with the reason given here, unless another of its rows fails.
 """
 
 import math

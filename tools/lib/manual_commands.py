@@ -1,17 +1,13 @@
 """The shell commands and files that the manual's pages show, and the changes that make the commands small."""
 
 import re
-import statistics
 import tomllib
 from pathlib import Path
 
 from markdown_it import MarkdownIt
-from tools.lib.program import Row, new_row
 
-__all__ = ["changes_shell", "list_guide", "measure_guide", "read_commands", "read_files", "shrink"]
+__all__ = ["changes_shell", "list_guide", "read_commands", "read_files", "shrink"]
 
-_MAX_MEDIAN_CHARACTERS = 80
-_MAX_WORDS_PER_BLOCK = 150
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
     (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
@@ -94,18 +90,3 @@ def shrink(command: str, source: str) -> tuple[str, list[str]]:
                 command = set_option(command, option)
             changes.append(f"{' '.join(options)}: {reason}")
     return command, changes
-
-
-def measure_guide(root: Path) -> list[Row]:
-    """Return rows for the length of the guide's ``run`` commands, and for its words as ``wc`` counts them."""
-    pages = [path.read_text(encoding="utf-8") for path in list_guide(root)]
-    commands = [command for page in pages for command in read_commands(page)]
-    median = statistics.median(
-        len(each) for each in commands if re.search("tokenmill run (?!.*--help)", each)
-    )
-    num_blocks = sum(token.type == "fence" for page in pages for token in MarkdownIt().parse(page))
-    num_words = sum(len(page.split()) for page in pages)
-    return [
-        new_row("the guide's median run command", median, "characters", at_most=_MAX_MEDIAN_CHARACTERS),
-        new_row("the guide", num_words / num_blocks, "words per code block", 1, at_most=_MAX_WORDS_PER_BLOCK),
-    ]

@@ -48,6 +48,14 @@ def new_row(work: str, value: float, unit: str, digits: int | None = None, **fie
     return {"work": work, "value": value if digits is None else round(value, digits), "unit": unit, **fields}
 
 
+def timed_row(work: str, value: float, unit: str, digits: int | None = None, **fields: Any) -> Row:
+    """Result row that depends on the machine's speed, load or allocator, so pytest reports a miss as xfailed.
+
+    A row that also judges a result must set ``depends_on_load`` itself, and only if that result is right.
+    """
+    return new_row(work, value, unit, digits, depends_on_load=True, **fields)
+
+
 def format_row(row: Row) -> str:
     """A row as a line of text."""
     keys = [key for key in ("peer", "ratio", "at_least", "at_most") if row.get(key) is not None]

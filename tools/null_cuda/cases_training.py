@@ -14,7 +14,7 @@ from unittest import mock
 
 import torch
 import yaml
-from tools.lib.program import ROOT, new_row
+from tools.lib.program import ROOT, new_row, timed_row
 from tools.null_cuda import one_rank
 from tools.null_cuda.cases import EIGHT_H100, Rows, case, command, same_as_cpu, within_plan
 from tools.null_cuda.device import counting
@@ -116,7 +116,7 @@ def start() -> Rows:
     with counting() as counts:
         _learner(config, 0, world_size)
     seconds = _IMPORT_SECONDS + sum(resource.getrusage(resource.RUSAGE_SELF)[:2])
-    yield new_row(f"host time, {_IMPORT_SECONDS:.0f} s of it imports", seconds, "s", 1, at_most=30)
+    yield timed_row(f"host time, {_IMPORT_SECONDS:.0f} s of it imports", seconds, "s", 1, at_most=30)
     yield new_row("calls of ncclCommSplit", counts.splits, "calls", at_most=13)
 
 

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import fsspec
-from tools.lib.program import Row, machine, new_parser, new_row, report
+from tools.lib.program import Row, machine, new_parser, report, timed_row
 
 SPEED_AIM, MEMORY_AIM = 1.5, 0.7
 METHODS = {
@@ -68,7 +68,9 @@ def measure(python: str, side: str, job: Mapping[str, Any]) -> dict[str, float]:
 def row(work: str, unit: str, ours: float, peer: float, **limit: float) -> Row:
     """A line of the result."""
     is_met = limit.get("at_least", 0) <= ours / peer <= limit.get("at_most", float("inf"))
-    return new_row(work, ours, unit, 4, peer=round(peer, 4), ratio=round(ours / peer, 2), **limit, ok=is_met)
+    return timed_row(
+        work, ours, unit, 4, peer=round(peer, 4), ratio=round(ours / peer, 2), **limit, ok=is_met
+    )
 
 
 def main() -> int:

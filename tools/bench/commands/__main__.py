@@ -24,7 +24,16 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
 from tools.bench.commands.inputs import write_crawl, write_texts
-from tools.lib.program import ROOT, TOOLS, Row, format_row, new_parser, new_row, report, work_folder
+from tools.lib.program import (
+    ROOT,
+    TOOLS,
+    Row,
+    format_row,
+    new_parser,
+    report,
+    timed_row,
+    work_folder,
+)
 from tools.lib.releases.history import RELEASES, unpack
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions
 from tools.lib.shakespeare import split
@@ -126,13 +135,13 @@ class Bench:
 
     def memory_row(self, work: str) -> Row:
         """Return the row of the last command's largest process."""
-        return new_row(f"{work}, largest process", self.peak_mb, "MB", 0, at_most=MAX_PROCESS_MB)
+        return timed_row(f"{work}, largest process", self.peak_mb, "MB", 0, at_most=MAX_PROCESS_MB)
 
 
 def time_row(work: str, seconds: float, peer: float, limit: float) -> Row:
     """Return the row of a time that may be at most ``limit`` times another."""
     ratio = round(seconds / peer, 3)
-    return new_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), ratio=ratio, at_most=limit)
+    return timed_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), ratio=ratio, at_most=limit)
 
 
 def compare_with_release(bench: Bench, recipe: str, files: str) -> Row:

@@ -15,7 +15,7 @@ from typing import Any
 from tools.bench.data.extract_timing import measure
 from tools.bench.data.frame import Bench, Work
 from tools.lib.corpus import quickstart_pages
-from tools.lib.program import Row, new_row, shared_data
+from tools.lib.program import Row, shared_data, timed_row
 from tools.lib.tasks import piece_of
 
 from tokenmill.data.document import Document
@@ -97,7 +97,7 @@ def cost_of_best(bench: Bench, ours: Work) -> Row:
     value = costs[len(costs) // 2]
     print(f"{'best: what several agree on':<44} {value:>9.2f} ms of CPU a page", flush=True)
     spread = [round(costs[0], 2), round(costs[-1], 2)]
-    return new_row("best, CPU a page", value, "ms", 2, spread=spread, at_most=MAX_MILLISECONDS)
+    return timed_row("best, CPU a page", value, "ms", 2, spread=spread, at_most=MAX_MILLISECONDS)
 
 
 def lost_to_load(bench: Bench, quiet: Work, busy: Work, peer: Work) -> Row:

@@ -24,7 +24,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from tools.lib.program import Row, new_row, peak_bytes
+from tools.lib.program import Row, peak_bytes, timed_row
 
 MARK = "FIGURES "
 
@@ -130,7 +130,7 @@ def comparison(
     rates = sorted(map(rate_of, ours))
     spread, peak = [round(rates[0], 2), round(rates[-1], 2)], max(each["peak_rss_bytes"] for each in ours)
     unit = "MB of input per CPU second"
-    row = new_row(work, statistics.median(rates), unit, 2, spread=spread, peak_rss_bytes=peak)
+    row = timed_row(work, statistics.median(rates), unit, 2, spread=spread, peak_rss_bytes=peak)
     text = f"{work:<44} {row['value']:>9.2f} MB/s ({rates[0]:.2f} to {rates[-1]:.2f})"
     if peer:
         peer_rates = sorted(map(rate_of, peer))

@@ -24,7 +24,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from tools.bench.data.crawl import crawl_files
 from tools.bench.data.frame import Bench, Stopwatch, comparison
-from tools.lib.program import ROOT, TOKENMILL, Row, format_row, new_row
+from tools.lib.program import ROOT, TOKENMILL, Row, format_row, new_row, timed_row
 from zlib_ng import gzip_ng
 
 from tokenmill.data.classifiers import language_id
@@ -96,7 +96,7 @@ def earlier_rows(ours: Figures, before: Figures, commit: str) -> list[Row]:
 def share_row(work: str, seconds: float, earlier: float, limits: Row) -> Row:
     """Return a row whose ratio is our share of a time."""
     ratio = round(seconds / earlier, 3)
-    return new_row(work, seconds, "CPU seconds", 1, peer=round(earlier, 1), ratio=ratio, **limits)
+    return timed_row(work, seconds, "CPU seconds", 1, peer=round(earlier, 1), ratio=ratio, **limits)
 
 
 def take_bytes(files: list[Path], num_bytes: int) -> list[Path]:

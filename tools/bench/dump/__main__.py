@@ -25,7 +25,16 @@ from typing import Any
 
 from tools.bench.dump.corpus import corpus_rows
 from tools.lib.cluster import running_cluster
-from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import (
+    TOKENMILL,
+    Row,
+    exit_on_sigterm,
+    new_parser,
+    new_row,
+    report,
+    timed_row,
+    work_folder,
+)
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -165,8 +174,8 @@ def plan_rows(work: Path, model: Sequence[str]) -> list[Row]:
                 [*words, *slurm_options(work / "large.yaml", max_tasks=2000, max_array_size=1001)],
                 env,
             )
-            rows.append(new_row(f"plan of 90,000 archives {name}", plan.seconds, "s", 1, at_most=60))
-            rows.append(new_row("its memory", plan.peak_rss_bytes / 1e6, "MB", 0, at_most=1000))
+            rows.append(timed_row(f"plan of 90,000 archives {name}", plan.seconds, "s", 1, at_most=60))
+            rows.append(timed_row("its memory", plan.peak_rss_bytes / 1e6, "MB", 0, at_most=1000))
         rows.append(new_row("its requests", len(mock.requests), "", at_most=100))
         outcome = fineweb("plan", work / "dump", [*words, "--simulate", "dump"], env).value["variants"][0][
             "outcome"
@@ -188,10 +197,16 @@ def ratio_row(work: str, value: float, peer: float, unit: str, **limits: float) 
 
 def growth_rows(small: Ended, large: Ended) -> list[Row]:
     """Time and memory at ten times the input."""
-    rows = [ratio_row("ten times the input", large.seconds, small.seconds, "s", at_most=11)]
+    rows = [
+        ratio_row("ten times the input", large.seconds, small.seconds, "s", at_most=11, depends_on_load=True)
+    ]
     for few, many in zip(small.value["jobs"], large.value["jobs"], strict=True):
         sizes = [job["usage"]["max_rss_bytes"] / 1e6 for job in (many, few)]
-        rows.append(ratio_row(f"memory of {many['name']}", sizes[0], sizes[1], "MB", at_most=1.999))
+        rows.append(
+            ratio_row(
+                f"memory of {many['name']}", sizes[0], sizes[1], "MB", at_most=1.999, depends_on_load=True
+            )
+        )
     return rows
 
 

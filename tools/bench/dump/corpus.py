@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 from tools.bench.dump.workloads import DUPLICATE_SHARE, NUM_CLUSTER_SHARDS, RECORD_STEPS, Measurement, load
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, new_row, timed_row
 
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
@@ -54,7 +54,7 @@ def workload_rows(small: Measurement, large: Measurement) -> Iterator[Row]:
     """CPU time at both sizes; that of the larger beside its workload's."""
     for name, many in large.timings.items():
         few = small.timings[name]
-        yield new_row(
+        yield timed_row(
             f"workload of {name}",
             many.seconds,
             f"CPU s for {many.num_bytes / 1e6:.3g} MB ({few.seconds:.3f} for {few.num_bytes / 1e6:.3g})",
@@ -98,7 +98,7 @@ class Planner:
             seconds = size.seconds * max(1.0, timing.seconds / timing.declared_seconds)
             hours = seconds / size.num_shards * math.ceil(size.num_shards / tasks) / 3600
             limit: Row = {"at_most": MAX_HOURS} if tasks < NUM_WORKERS else {}
-            self.rows.append(new_row(f"{title}, {job.name}", hours, f"h on {tasks:,} workers", 2, **limit))
+            self.rows.append(timed_row(f"{title}, {job.name}", hours, f"h on {tasks:,} workers", 2, **limit))
             if job.kind.division and size.num_shards > 1:
                 self._add_file_rows(f"{title}, {job.name}", job, size.input_bytes, hours)
         largest = max(memory, key=memory.__getitem__)

@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.bench.executors.cluster import MeteredCluster
-from tools.lib.program import ROOT, Row, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, Row, new_parser, report, timed_row, work_folder
 from tools.lib.runs import print_versions
 
 from tokenmill.backends.processes import ProcessesExecutor
@@ -269,7 +269,7 @@ def row(best: Mapping[str, float], unit: str, names: tuple[str, str, str], **lim
     ratio = value / peers if kind == "at_most" else peers / value
     ok = ratio <= bound if kind == "at_most" else ratio >= bound
     return [
-        new_row(ours, value, unit, 2, peer=f"{label}: {peers:.2f}", ratio=round(ratio, 3), **limit, ok=ok)
+        timed_row(ours, value, unit, 2, peer=f"{label}: {peers:.2f}", ratio=round(ratio, 3), **limit, ok=ok)
     ]
 
 
@@ -280,10 +280,10 @@ def judge_workers(samples: Sequence[Mapping[str, float]], even: float, uneven: f
     cpu = [row["none cpu_seconds"] * 1e3 for row in samples]
     value, ratio = min(beyond), uneven / even
     work = "overhead of a shard on processes, beyond its fsyncs"
-    first = new_row(work, value, "ms", 3, at_most=MAX_MILLISECONDS)
+    first = timed_row(work, value, "ms", 3, at_most=MAX_MILLISECONDS)
     first["peer"] = f"with fsync left out: {min(without):.3f}; of it CPU: {min(cpu):.3f}"
     work = "a job with one worker of sixteen twenty times slower"
-    second = new_row(work, uneven, "wall seconds", 2, ratio=ratio, at_most=MAX_STRAGGLER)
+    second = timed_row(work, uneven, "wall seconds", 2, ratio=ratio, at_most=MAX_STRAGGLER)
     second |= {"peer": f"even workers: {even:.2f}", "ratio": round(ratio, 3)}
     return [first | {"ratio": round(value / MAX_MILLISECONDS, 3)}, second]
 

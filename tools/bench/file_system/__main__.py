@@ -20,7 +20,7 @@ from pathlib import Path
 
 from tools.bench.file_system.cluster import ClusterTrace, trace_cluster
 from tools.bench.file_system.records import NUM_NODES, NUM_WORKERS, SHARD_SECONDS, FullTrace, trace_full_size
-from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.runs import print_versions
 
 
@@ -55,7 +55,7 @@ def scale_rates(largest: ClusterTrace, full: FullTrace) -> list[Row]:
         new_row("20,000 workers: the driver with its display", full.driver_rate, "calls/s", 0),
         new_row("20,000 workers: pools that stand by", full.standby_rate, "calls/s", 0),
         new_row("20,000 workers: all that, and the pools that leave", total, "calls/s", 0),
-        new_row("20,000 workers: with shards of 15 minutes", total + shards, "calls/s", 0, at_most=1000),
+        timed_row("20,000 workers: with shards of 15 minutes", total + shards, "calls/s", 0, at_most=1000),
     ]
 
 

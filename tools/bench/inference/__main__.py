@@ -32,7 +32,7 @@ from tools.bench.data.frame import Bench, Work
 from tools.bench.inference import draft
 from tools.bench.inference.bandwidth import cache_bytes
 from tools.bench.inference.own import NUM_NEW, NUM_PROMPT, NUM_TEXTS, write_file
-from tools.lib.program import Row, format_row, machine, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, format_row, machine, new_parser, report, timed_row, work_folder
 
 BITS: dict[str, tuple[str, dict[str, dict[str, Any]]]] = {
     "32 bits": ("float32", {"": {"dtype": "float32"}}),
@@ -128,7 +128,7 @@ def _row(work: str, value: float, peer: float, at_least: float) -> Row:
         f"{work:<34} {value:>8.1f} tokens/s, peer {peer:>8.1f}, ratio {ratio:.2f}, at least {at_least:g}",
         flush=True,
     )
-    row = new_row(work, value, "tokens/s", 1, peer=round(peer, 1), ratio=ratio, at_least=at_least)
+    row = timed_row(work, value, "tokens/s", 1, peer=round(peer, 1), ratio=ratio, at_least=at_least)
     return row | {"ratio": round(ratio, 2)}
 
 

@@ -45,4 +45,5 @@ def rows(bench: Bench, options: argparse.Namespace) -> list[Row]:
         accepted=round(found["accepted"], 2),
         num_changed=found["num_changed"],
     )
-    return [row | {"ok": row["ok"] and not found["num_changed"]}]
+    is_same = not found["num_changed"]
+    return [row | {"ok": row["ok"] and is_same, "depends_on_load": is_same}]

@@ -1,4 +1,4 @@
-"""What the workers of bench/learning run; a spawned process cannot import a package's ``__main__``."""
+"""Functions for the workers of bench/learning; a spawned process cannot import a package's ``__main__``."""
 
 import json
 import sys
@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from tools.bench.learning.peer import train_plain
 from tools.bench.learning.texts import Shards
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, new_row, timed_row
 from tools.lib.tasks import new_task, port
 
 from tokenmill.evaluation.ngrams import ngram_losses
@@ -47,7 +47,9 @@ def in_time(text: str, seconds: float, ours: Shards, theirs: Shards, work: Path)
     bits, name = ours.bits_per_byte(trial.loss), f"{Path(text).name}, {seconds:g} s (took {used:.0f})"
     share = flops_of(config) / trial.cpu_seconds / peak
     return [
-        new_row(name, bits, "bits per byte", 3, peer=round(peer, 3), ratio=round(bits / peer, 4), at_most=1),
+        timed_row(
+            name, bits, "bits per byte", 3, peer=round(peer, 3), ratio=round(bits / peer, 4), at_most=1
+        ),
         new_row(f"{name}: share of the peak of {peak / 1e9:.0f} GFLOP/s in {dtype}", share, "", 2, aim=0.6),
     ]
 

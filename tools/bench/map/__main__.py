@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from tools.bench.executors.cluster import become_subreaper, tree_seconds
 from tools.bench.map.calls import square
 from tools.lib.cluster import Cluster, is_dead, kill, read_or_empty, running_cluster
-from tools.lib.program import TOOLS, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import TOOLS, Row, exit_on_sigterm, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.runs import Process, driver_environment, print_versions, slurm_options, wait_until
 
 NUM_NODES = 4
@@ -270,14 +270,14 @@ def cost_rows(cluster: Cluster, work: Path, count: int) -> list[Row]:
     ):
         beside = {"peer": round(peers[PEER], 4), "ratio": round(cost.item_ms / peers[PEER], 2)}
         rows.append(
-            new_row(f"an item of {name}", cost.item_ms, "ms of CPU", 4, at_most=MAX_PEER_RATIO, **beside)
+            timed_row(f"an item of {name}", cost.item_ms, "ms of CPU", 4, at_most=MAX_PEER_RATIO, **beside)
         )
     for clock, seconds, base in (
         ("CPU", large.cpu_seconds, small.cpu_seconds),
         ("wall", large.wall_seconds, small.wall_seconds),
     ):
         beside = {"peer": round(base, 1), "ratio": round(seconds / base, 2), "at_most": MAX_GROWTH}
-        rows.append(new_row(f"ten times the items, {clock} time", seconds, "s", 1, **beside))
+        rows.append(timed_row(f"ten times the items, {clock} time", seconds, "s", 1, **beside))
     return rows
 
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.bench.executors.cluster import MeteredCluster
-from tools.lib.program import ROOT, new_parser, new_row, report, work_folder
+from tools.lib.program import ROOT, new_parser, report, timed_row, work_folder
 from tools.lib.runs import print_versions
 
 from tokenmill.backends.processes import ProcessesExecutor
@@ -199,7 +199,7 @@ def row(work: str, simulated: float, real: Sequence[float]) -> dict[str, Any]:
     print(f"  {work}: simulated {simulated:.1f} s, real {median:.1f} s ({min(real):.1f} to {max(real):.1f})")
     seconds = {"simulated_seconds": round(simulated, 2), "real_seconds": [round(value, 2) for value in real]}
     work += ": simulated beside real"
-    return new_row(work, error, "share of the real", 4, **seconds, at_most=MAX_ERROR)
+    return timed_row(work, error, "share of the real", 4, **seconds, at_most=MAX_ERROR)
 
 
 def main() -> int:

@@ -14,7 +14,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
-from tools.lib.program import ROOT, Row, new_row
+from tools.lib.program import ROOT, Row, new_row, timed_row
 from tools.lib.quickstart_input import obtain
 from tools.lib.quickstart_run import SOURCES
 from tools.lib.runs import PROCESSES, identical_row, manifest_checksums
@@ -142,7 +142,7 @@ def _run_cold(command: Sequence[str], checkout: Path, folder: Path, variables: M
 def _time_row(work: str, timings: Mapping[str, Timing], *, at_most: float, aim: float) -> Row:
     now = timings["now"]
     before = timings["before"]
-    return new_row(
+    return timed_row(
         work,
         now.wall_seconds,
         "s",

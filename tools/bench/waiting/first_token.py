@@ -50,7 +50,11 @@ def rows(work: Path, model: Path, rounds: int, llama_cpp: Path | None) -> list[R
             each[ours].text == first[ours].text for each in later
         )
         details = {"same_text": is_same, "first_start_seconds": round(first[ours].seconds, 2)}
-        return row | details | {"ratio": round(ratio, 2), "ok": row["ok"] and is_same}
+        return (
+            row
+            | details
+            | {"ratio": round(ratio, 2), "ok": row["ok"] and is_same, "depends_on_load": is_same}
+        )
 
     label = "first token from a GGUF file at its second start"
     found = [compare(f"{label}, over import torch", "file", "torch", at_most=1.6, aim=0.5)]

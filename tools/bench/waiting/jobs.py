@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, timed_row
 from tools.lib.runs import identical_row, manifest_checksums
 
 from tokenmill import storage
@@ -180,7 +180,7 @@ def compare(work: str, times: dict[str, Seconds], *, at_most: float, aim: float)
     """Return the row of a wait; the time on the clock is judged."""
     now = times["now"]
     before = times["before"]
-    return new_row(
+    return timed_row(
         work,
         now.wall,
         "s",

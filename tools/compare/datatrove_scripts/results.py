@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.compare.datatrove_scripts.examples import Example
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, new_row, timed_row
 
 QUALITY_FILTERS = ("Gopher Repetition", "Gopher Quality", "C4 Quality", "FineWeb Quality")
 MIN_FILTER_RATIO = 8
@@ -149,4 +149,4 @@ def judge_whole(name: str, side: str, own: Result, peer: Result) -> list[Row]:
 
 def _compare_seconds(work: str, own: float, peer: float, limit: dict[str, Any]) -> Row:
     ratio = round(peer / own, 2) if own else 0
-    return new_row(work, own, "CPU s", 2, peer=round(peer, 2), ratio=ratio, **limit)
+    return timed_row(work, own, "CPU s", 2, peer=round(peer, 2), ratio=ratio, **limit)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tools.lib.office_files import build_msg
-from tools.lib.program import Row, new_row, peak_bytes
+from tools.lib.program import Row, new_row, peak_bytes, timed_row
 from tools.lib.tasks import piece_of
 
 from tokenmill.data.formats.account import WholeInput
@@ -122,6 +122,6 @@ def measure_growth(suffix: str, work: Path) -> list[Row]:
     megabytes = f"{large.megabytes:.0f} MB; small files {small.megabytes:.0f}, the start {base.megabytes:.0f}"
     return [
         new_row(f"{name}: read", large.num_sections, "sections", at_least=10 * NUM_SECTIONS),
-        new_row(f"{name}: time", time, f"times ({seconds})", 1, at_most=MAX_GROWTH),
-        new_row(f"{name}: memory", memory, f"times ({megabytes})", 1, at_most=MAX_GROWTH),
+        timed_row(f"{name}: time", time, f"times ({seconds})", 1, at_most=MAX_GROWTH),
+        timed_row(f"{name}: memory", memory, f"times ({megabytes})", 1, at_most=MAX_GROWTH),
     ]

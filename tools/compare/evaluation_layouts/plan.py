@@ -5,7 +5,7 @@ import os
 import re
 from pathlib import Path
 
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, new_row, timed_row
 from tools.lib.runs import run_cli, write_yaml
 
 CHECKPOINTS, FILES, PARTS = 1000, 9, 10
@@ -68,5 +68,5 @@ def rows(folder: Path) -> list[Row]:
     return [
         new_row(f"{what}: tasks of all arrays, one a unit", metrics["units"], "tasks", at_least=units),
         new_row(f"{what}: largest array", metrics["largest"], "tasks", at_most=ARRAY_SIZE),
-        new_row(f"{what}: tokenmill plan", seconds, "CPU seconds", at_most=MAX_SECONDS),
+        timed_row(f"{what}: tokenmill plan", seconds, "CPU seconds", at_most=MAX_SECONDS),
     ]

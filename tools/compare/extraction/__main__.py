@@ -42,7 +42,7 @@ from tools.lib.extraction_pages import (
     set_scores,
 )
 from tools.lib.extraction_training import held_out_texts
-from tools.lib.program import Row, new_parser, new_row, report, shared_data
+from tools.lib.program import Row, new_parser, new_row, report, shared_data, timed_row
 
 from tokenmill.config.values import Place
 from tokenmill.data.document import Document
@@ -235,7 +235,9 @@ def time_beside(python: str, pages: Sequence[Page]) -> Row:
                 seconds[number] += _time_pages(side, pages[start : start + _PAGES_PER_TURN])
     now, before = (1e3 * each / len(pages) for each in seconds)
     ratio = round(now / before, 3)
-    return new_row("fast, CPU a page", now, "ms", 2, peer=round(before, 2), ratio=ratio, at_most=MAX_SLOWDOWN)
+    return timed_row(
+        "fast, CPU a page", now, "ms", 2, peer=round(before, 2), ratio=ratio, at_most=MAX_SLOWDOWN
+    )
 
 
 def _time_pages(process: Any, pages: Sequence[Page]) -> float:
@@ -284,7 +286,7 @@ def limit_rows(means: Mapping[str, tuple[float, int]], cost: float) -> list[Row]
     for name, limit in MIN_SCORES.items():
         mean, count = means.get(name, (0.0, 0))
         rows.append(new_row(f"best, token F1 on {name}", mean, f"mean of {count} pages", 4, at_least=limit))
-    return [*rows, new_row("best, CPU a page", cost, "ms", 2, at_most=MAX_MILLISECONDS)]
+    return [*rows, timed_row("best, CPU a page", cost, "ms", 2, at_most=MAX_MILLISECONDS)]
 
 
 def equality(answers: Answers, peer: Answers) -> dict[str, Any]:

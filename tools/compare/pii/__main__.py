@@ -32,7 +32,7 @@ import phonenumbers
 from phonenumbers import PhoneNumberFormat, PhoneNumberType
 from tools.compare.pii.articles import Article, Span
 from tools.compare.pii.pages import read_texts
-from tools.lib.program import Row, new_parser, new_row, report, shared_data
+from tools.lib.program import Row, new_parser, new_row, report, shared_data, timed_row
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig
@@ -208,7 +208,7 @@ def speed_rows(documents: Sequence[Document]) -> Iterator[Row]:
             for size in (2000, 16000)
         )
         work = f"a page of {name}, and the time for a character beside a page an eighth as long"
-        yield new_row(work, 1e9 * long, "ms/MB", 0, ratio=round(long / short, 2), at_most=MAX_GROWTH)
+        yield timed_row(work, 1e9 * long, "ms/MB", 0, ratio=round(long / short, 2), at_most=MAX_GROWTH)
 
 
 def main() -> int:

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import tokenizers
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -140,7 +140,7 @@ def measure_cost(work: Path, crawl: list[str], num_timings: int) -> Iterator[Row
     pairs = [(tokenize_once(provenance=True), tokenize_once(provenance=False)) for _ in range(num_timings)]
     for index, work_name in enumerate(("CPU time of tokenization", "bytes of the shards")):
         ratio = statistics.median(new[index] / old[index] for new, old in pairs)
-        yield new_row(work_name, ratio, "times as much with provenance", 3, at_most=MAX_COST)
+        yield timed_row(work_name, ratio, "times as much with provenance", 3, at_most=MAX_COST)
 
 
 def main() -> int:

@@ -31,7 +31,17 @@ from tools.compare.smollm3.inputs import RECIPE, make_inputs
 from tools.compare.smollm3.published import compare_rates, compare_tokens
 from tools.faults import real_size
 from tools.lib.cluster import running_cluster
-from tools.lib.program import TOKENMILL, TOOLS, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
+from tools.lib.program import (
+    TOKENMILL,
+    TOOLS,
+    Row,
+    exit_on_sigterm,
+    new_parser,
+    new_row,
+    report,
+    timed_row,
+    work_folder,
+)
 from tools.null_cuda import build
 
 from tokenmill import recipes
@@ -100,7 +110,7 @@ def judge(options: argparse.Namespace) -> Iterator[Row]:
         if "slurm" in parts:
             yield from submit_scripts(options.centre, plan)
     if "plan" in parts:
-        yield new_row("plan", seconds, "CPU s", 1, at_most=MAX_PLAN_SECONDS)
+        yield timed_row("plan", seconds, "CPU s", 1, at_most=MAX_PLAN_SECONDS)
     if "tokens" in parts:
         yield from compare_tokens(jobs, plan, options.configs)
     if "fit" in parts:

@@ -22,7 +22,7 @@ from typing import Any
 import tld
 import zstandard
 from tools.compare.training_summary.count import count_documents, read_predecessors, sum_by, write_tokenizer
-from tools.lib.program import Row, new_parser, new_row, report, work_folder
+from tools.lib.program import Row, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -195,7 +195,7 @@ def measure_speed(work: Path, pages: Mapping[int, Page], num_documents: int) -> 
     after = os.times()
     seconds = after.children_user + after.children_system - before.children_user - before.children_system
     label = f"{facts['documents']:,} documents of {PAGE_BYTES:,} bytes"
-    yield new_row(label, facts["documents"] / seconds, "documents per CPU second", 0, at_least=MIN_SPEED)
+    yield timed_row(label, facts["documents"] / seconds, "documents per CPU second", 0, at_least=MIN_SPEED)
 
 
 def main() -> int:

@@ -22,7 +22,7 @@ import yaml
 from tools.faults.data.input import record, synthetic_pages
 from tools.faults.documents.blocks import FAULTS, HANGS
 from tools.lib import injection
-from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, shared_data, work_folder
+from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, shared_data, timed_row, work_folder
 from tools.lib.runs import (
     driver_environment,
     identical_row,
@@ -109,7 +109,7 @@ def slowdown(folder: Path, inputs: Sequence[str], before: Path) -> Row:
     ours, earlier = map(statistics.median, zip(*pairs, strict=True))
     ratio = round(statistics.median(now / then for now, then in pairs), 4)
     work = "web without such pages, against before"
-    return new_row(work, ours, "CPU s", 2, peer=round(earlier, 2), ratio=ratio, at_most=MAX_SLOWDOWN)
+    return timed_row(work, ours, "CPU s", 2, peer=round(earlier, 2), ratio=ratio, at_most=MAX_SLOWDOWN)
 
 
 def main() -> int:

@@ -144,7 +144,7 @@ def singletons(lab: Lab, _name: str) -> list[Row]:
     work = "one task where four are asked: refused, with the fix"
     rows = [
         row(work, int(named), "refusals", exactly=1),
-        row("one task where four are asked: time", run.seconds, "s", at_most=30),
+        row("one task where four are asked: time", run.seconds, "s", at_most=30) | {"depends_on_load": True},
     ]
     launch = f"{len(run.train.launch_order()):08d}"
     args = ["srun", "--mpi=none" if injection.is_on() else "--mpi=pmi2", "--ntasks=4", "--export=ALL"]
@@ -160,7 +160,7 @@ def singletons(lab: Lab, _name: str) -> list[Row]:
     return [
         *rows,
         row("MPI under srun --mpi=none: refused, with the fix", int(named), "refusals", exactly=1),
-        row("MPI under srun --mpi=none: time", seconds, "s", at_most=30),
+        row("MPI under srun --mpi=none: time", seconds, "s", at_most=30) | {"depends_on_load": True},
     ]
 
 

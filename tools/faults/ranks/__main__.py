@@ -86,7 +86,7 @@ def watch_fault(run: Path, fault: str, cluster: Cluster | None) -> list[Row]:
             time.sleep(1)
         rows.append(new_row(f"{run.name}: {name}", time.time() - began, "s", 1, at_most=MAX_SECONDS))
         rows[-1]["ok"] &= has_happened
-        rows[-1]["has_wrong_result"] = not has_happened  # late may be the load, but never is a fault
+        rows[-1]["depends_on_load"] = has_happened  # late may be the load, but never is a fault
         print(format_row(rows[-1]), flush=True)
     return rows
 

@@ -24,7 +24,7 @@ import torch
 from tools.faults.serving.clients import Client, LargeClient, largest_requests, post, texts_of, valid_requests
 from tools.lib import injection
 from tools.lib.manual_pages import list_written_pages
-from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, work_folder
+from tools.lib.program import ROOT, TOKENMILL, Row, new_row, report, timed_row, work_folder
 
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.presets import preset
@@ -157,9 +157,9 @@ def rows_of(
         new_row("clients that left", counts["left"], "clients", at_least=1),
         new_row("broken and oversized requests that were refused", refusals, "requests", at_least=1),
         new_row("largest requests", counts["largest"], "requests", at_least=1),
-        new_row("slowest /health", round(max(seen.health_seconds), 3), "s", at_most=1),
+        timed_row("slowest /health", round(max(seen.health_seconds), 3), "s", at_most=1),
         new_row("peak memory", round(peak_mb), "MB"),
-        new_row(
+        timed_row(
             "memory in the first round, second half against first", round(growth, 4), "share", at_most=0.05
         ),
         new_row("slots and sequences left taken", num_open, "slots", at_most=0),

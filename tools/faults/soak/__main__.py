@@ -29,7 +29,7 @@ from tools.faults.soak.observers import HOST, StatusReader, Webhook, longest_err
 from tools.lib import injection
 from tools.lib.hosts import ClusterError, running_hosts
 from tools.lib.long_run import POLL_SECONDS, LongRun, Step, StuckError, write_recipe
-from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_row, report, work_folder
+from tools.lib.program import TOKENMILL, Row, exit_on_sigterm, new_row, report, timed_row, work_folder
 from tools.lib.runs import (
     PROCESSES,
     driver_environment,
@@ -168,7 +168,7 @@ def status_rows(reader: StatusReader) -> list[Row]:
     num_wrong = sum(bool(reading.error) for reading in reader.readings)
     return [
         new_row("status: readings", len(reader.readings), f"of which {num_wrong} were wrong", at_least=1),
-        new_row("status: longest time wrong", seconds, "s", 1, at_most=2 * POLL_SECONDS),
+        timed_row("status: longest time wrong", seconds, "s", 1, at_most=2 * POLL_SECONDS),
     ]
 
 

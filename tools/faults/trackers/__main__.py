@@ -21,7 +21,7 @@ import numpy as np
 from tools.faults.trackers.peer import READERS, SIGNALS
 from tools.lib import injection
 from tools.lib.manual_pages import list_written_pages
-from tools.lib.program import ROOT, Row, exit_on_sigterm, new_row, report, work_folder
+from tools.lib.program import ROOT, Row, exit_on_sigterm, new_row, report, timed_row, work_folder
 from tools.lib.runs import (
     IMPORTS,
     job_spec,
@@ -149,9 +149,9 @@ def outage(run: Path) -> Iterator[Row]:
         run_cli(*words, env=os.environ | (env if injection.is_on() else {}), timeout=MAX_RUN_SECONDS)
         ended = time.time()
     alone, tracked = (step_seconds(each) for each in (plain, run))
-    yield new_row("wall time of a step in the outage", tracked / alone, "times", 2, at_most=MAX_SLOWDOWN)
+    yield timed_row("wall time of a step in the outage", tracked / alone, "times", 2, at_most=MAX_SLOWDOWN)
     saved = max(path.stat().st_mtime for path in run.glob("jobs/train-*/progress/step-*/index.json"))
-    yield new_row("from the last checkpoint to the exit", ended - saved, "s", 0, at_most=120)
+    yield timed_row("from the last checkpoint to the exit", ended - saved, "s", 0, at_most=120)
     named = {event.details.get("tracker") for event in read_events(str(run)).values()} - {None}
     yield new_row("trackers that an alert names", len(named), "", at_least=2)
     run_cli("sync", run, "--set", f"tracking.trackers=[{','.join(READERS)}]")

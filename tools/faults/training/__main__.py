@@ -239,7 +239,7 @@ def row_of(run: Run) -> dict[str, Any]:
         print(f"        {problem}", flush=True)
     row = new_row(row_name(case), run.seconds, "s", 1, **NO_PEER, at_most=case.seconds, ok=good)
     is_late = run.seconds > case.seconds  # that is one of its problems
-    row["has_wrong_result"] = len(run.problems) > int(is_late)
+    row["depends_on_load"] = is_late and len(run.problems) == 1
     return row | {"message": re.sub(r"(/\S+)+/", "…/", message), "problems": run.problems}
 
 

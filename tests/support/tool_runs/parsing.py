@@ -1,6 +1,6 @@
 """Start programs only as far as their parser, which checks their imports and their arguments.
 
-It prints a JSON object of step -> error, for all of programs.toml. So CI notices a broken benchmark, and a
+It prints a JSON object of program -> error, for all of programs.toml. So CI notices a broken benchmark, and a
 broken program that lacks its peer. One process serves all, since most of them import torch.
 """
 
@@ -16,8 +16,9 @@ from typing import Any, NoReturn
 from unittest import mock
 
 from tools.lib.program import TOOLS
-from tools.lib.tiers.inputs import build_command
-from tools.lib.tiers.steps import list_modules, read_programs
+from tools.lib.steps import list_modules, read_programs
+
+from tool_runs.inputs import build_command
 
 _parse_known = argparse.ArgumentParser.parse_known_args
 
@@ -62,12 +63,14 @@ def find_error(name: str, arguments: list[str]) -> str:
 
 
 def main() -> None:
-    """Print the errors of all steps."""
+    """Print the errors of all programs."""
     errors = {}
-    for step in read_programs():
-        _, *arguments = build_command(step, Path("WORK"), None, make=False)
-        if error := find_error(step.program, arguments):
-            errors[step.name] = error
+    for program in read_programs().values():
+        if program.command:
+            continue
+        _, *arguments = build_command(program, Path("WORK"), None, make=False)
+        if error := find_error(program.tool, arguments):
+            errors[program.name] = error
     print(json.dumps(errors))
 
 

@@ -1,11 +1,15 @@
-"""The record from which ``tools/test --all`` continues: a line for each test and step that has passed."""
+"""The record from which ``tools/test --all`` continues: a line for each test that has passed."""
 
 import contextlib
 import json
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 from tools.lib.program import ROOT
+
+FINISHED = "tools/test --all"
+"""The line which says that a call has ended without a failure."""
 
 
 def describe_checkout() -> str:
@@ -25,7 +29,7 @@ class PassedFile:
         self.commit = describe_checkout()
 
     def read(self) -> dict[str, str]:
-        """Return the commit on which each test or step has passed, by its name."""
+        """Return the commit on which each test has passed, by its name."""
         if not self.path.exists():
             return {}
         passed = {}
@@ -40,7 +44,21 @@ class PassedFile:
         return commit == self.commit and commit != "unknown" and not commit.endswith("-dirty")
 
     def add(self, name: str) -> None:
-        """Record that a test or step has passed."""
+        """Record that a test has passed."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
         with self.path.open("a", encoding="utf-8") as file:
             file.write(json.dumps([name, self.commit]) + "\n")
+
+    def describe(self) -> str:
+        """Return how many tests have passed on each commit."""
+        commits = Counter(commit for name, commit in self.read().items() if name != FINISHED)
+        return ", ".join(f"{count} on {commit}" for commit, count in commits.items()) or "nothing"
+
+
+def continue_record(path: Path, *, restart: bool) -> PassedFile:
+    """Return the record of --all. An unfinished one outlives repairs, and a finished one only its commit."""
+    record = PassedFile(path)
+    finished_on = record.read().get(FINISHED)
+    if restart or (finished_on and not record.is_checkout_at(finished_on)):
+        path.unlink(missing_ok=True)
+    return record

@@ -1,4 +1,4 @@
-"""A step's command, and the small inputs that it names in braces; none is downloaded."""
+"""A program's command, and the small inputs that it names in braces; none is downloaded."""
 
 import functools
 import json
@@ -6,12 +6,11 @@ import shlex
 import string
 import subprocess
 import sys
-import threading
 from collections.abc import Callable
 from pathlib import Path
 
 from tools.lib.program import ROOT, TOKENMILL, TOOLS, shared_data
-from tools.lib.tiers.steps import Step, list_modules, list_programs
+from tools.lib.steps import Program, list_modules, list_scripts
 
 SPECIAL_TOKENS = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"]
 TEMPLATE = (
@@ -21,24 +20,21 @@ TEMPLATE = (
 )
 WIDTH = 64
 NUM_LAYERS = 2
-_WRITING = threading.Lock()
-"""Steps that run at once share their inputs."""
 
 
-def build_command(step: Step, folder: Path, peers: Path | None, *, make: bool = True) -> list[str]:
-    """Return Python's arguments for a step, with paths in place of the names; ``make`` writes the inputs."""
+def build_command(program: Program, folder: Path, peers: Path | None, *, make: bool = True) -> list[str]:
+    """Return Python's arguments for a program, with paths in place of names; ``make`` writes the inputs."""
     places = {name: folder / file for name, (file, _) in INPUTS.items()}
     places |= {"root": ROOT, "python": Path(sys.executable), "shared": shared_data().parent.resolve()}
-    places |= {"data": shared_data().resolve(), "peers": peers or Path("PEERS")}
-    places["work"] = folder / step.file_name / "work"
-    for _, name, _, _ in string.Formatter().parse(step.arguments):
+    places |= {"data": shared_data().resolve(), "peers": (peers or Path("PEERS")).resolve()}
+    places["work"] = folder / program.file_name / "work"
+    for _, name, _, _ in string.Formatter().parse(program.arguments):
         if make and name in INPUTS:
-            with _WRITING:
-                _obtain(name, folder)
-    words = [word.format_map(places) for word in shlex.split(f"{step.command} {step.arguments}")]
-    if "/" in step.program:
-        return [f"-mtools.{step.program.replace('/', '.')}", *words]
-    return words if step.command else [str(TOOLS / step.program), *words]
+            _obtain(name, folder)
+    words = [word.format_map(places) for word in shlex.split(f"{program.command} {program.arguments}")]
+    if "/" in program.tool:
+        return [f"-mtools.{program.tool.replace('/', '.')}", *words]
+    return words if program.command else [str(TOOLS / program.tool), *words]
 
 
 @functools.cache
@@ -60,12 +56,16 @@ def _write_mypy_paths(path: Path) -> None:
     paths += sorted(list_modules().values())
     folder = ROOT / ".cache/programs"
     folder.mkdir(parents=True, exist_ok=True)
-    for program in list_programs():
+    for program in list_scripts():
         link = folder / program.replace("/", "-")
         if not link.is_symlink():
             link.symlink_to(f"../../{program}")
         paths.append(link)
     path.write_text("".join(f"{each}\n" for each in paths), encoding="utf-8")
+
+
+def _write_scripts(path: Path) -> None:
+    path.write_text("\n".join(list_scripts()), encoding="utf-8")
 
 
 def _write_prompts(path: Path) -> None:
@@ -152,6 +152,7 @@ def _write_run(path: Path) -> None:
 
 INPUTS: dict[str, tuple[str, Callable[[Path], None]]] = {
     "mypy_paths": ("mypy_paths.txt", _write_mypy_paths),
+    "scripts": ("scripts.txt", _write_scripts),
     "prompts": ("prompts.txt", _write_prompts),
     "templates": ("templates", _write_template),
     "crawl": ("crawl", _write_crawl),
