@@ -78,6 +78,8 @@ def test_only_what_is_missing_is_a_reason_to_skip(tmp_path, monkeypatch):
         ("structure", "held-out loss on novels", "bits per byte", 2.687 / 2.635, 1.05),
         ("selection", "best for wikipedia against kept pages, on wikipedia", "nats per token", -0.14, -0.3),
         ("plan_summary", "peak disk of own-model", "MB", 121 / 30, 6),
+        ("documents", "msg by msgconvert and Python: mean over files", "", 0.958, 0.94),
+        ("licences", "copyleft texts that pass as a header", "", 1, 2),
         ("bench_dump", "pilot", "core-minutes", 1.5, 2),
         ("simulation", "makespan on processes: simulated beside real", "share of the real", 0.238, 0.3),
         ("executors", "overhead of a shard on processes, beyond its fsyncs", "ms", 2.4, 3),

@@ -80,6 +80,18 @@ KNOWN_MISSES = (
         at_most=2,
         reason="one rounding can change a tiny DeltaNet's gradient by over 100 %, so it is not checked",
     ),
+    KnownMiss(
+        report="documents",
+        row="msg by .*: mean over files:",
+        at_least=0.95,
+        reason="one of eight files has six words, of which four are found",
+    ),
+    KnownMiss(
+        report="licences",
+        row="(copyleft|proprietary) texts that pass as a header:",
+        at_most=1,
+        reason="ScanCode's crypto-keys-redistribution and teamdev-services name no licence",
+    ),
 )
 
 
