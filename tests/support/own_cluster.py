@@ -37,7 +37,8 @@ def start_cluster(environment):
     finally:
         if (folder / "cluster.json").exists():
             stop = [sys.executable, CLUSTER / "stop", f"--folder={folder}", "--purge"]
-            subprocess.run(stop, env=environment, check=False, start_new_session=True)
+            # subprocess.run would kill it at an interrupt, and leave the daemons.
+            subprocess.Popen(stop, env=environment, start_new_session=True).wait()
         shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -14,17 +14,18 @@ def call_in_group(command: Sequence[str], *, timeout: float | None = None, **opt
     """Do as ``subprocess.call``, but in a new process group, which ends with the call.
 
     After the timeout or an interrupt, the group first gets Ctrl-C and time to stop its clusters and servers.
+    A second interrupt, which a worker of xdist gets after five seconds, leaves the group to finish that.
     """
-    with subprocess.Popen(command, start_new_session=True, **options) as process:
-        try:
-            return process.wait(timeout)
-        except BaseException:
+    process = subprocess.Popen(command, start_new_session=True, **options)
+    try:
+        return process.wait(timeout)
+    finally:
+        if process.poll() is None:
             _signal_group(process.pid, signal.SIGINT)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(CLEANUP_SECONDS)
-            raise
-        finally:
-            _signal_group(process.pid, signal.SIGKILL)
+        _signal_group(process.pid, signal.SIGKILL)
+        process.wait()
 
 
 def _signal_group(group: int, number: signal.Signals) -> None:
