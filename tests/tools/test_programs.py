@@ -11,7 +11,7 @@ from tool_runs.needs import is_met
 from tool_runs.parsing import find_error
 from tool_runs.results import check_result
 from tools.lib.program import ROOT, new_row, report, timed_row
-from tools.lib.steps import Program
+from tools.lib.steps import Program, list_modules, read_programs
 
 RIGHT = new_row("lost", 0, "rows", at_most=0)
 WRONG = new_row("lost", 1, "rows", at_most=0)
@@ -58,6 +58,16 @@ def test_only_a_declared_miss_is_excused(code, rows, expected):
     except (pytest.fail.Exception, pytest.skip.Exception) as outcome:
         raised = type(outcome)
     assert raised is expected
+
+
+def test_every_fault_program_must_fail_without_its_faults():
+    controlled = {program.tool for program in read_programs().values() if program.must_fail}
+    assert controlled == {name for name in list_modules() if name.startswith("faults/")}
+    program = Program(name="x", job="long", seconds=1, must_fail="lost")
+    check_result(program, 1, json.dumps({"name": "x", "rows": [WRONG]}))
+    for code, row in ((0, RIGHT), (-9, WRONG), (1, WRONG | {"work": "other"}), (1, LATE | {"work": "lost"})):
+        with pytest.raises(pytest.fail.Exception):
+            check_result(program, code, json.dumps({"name": "x", "rows": [row]}))
 
 
 def test_only_what_is_missing_is_a_reason_to_skip(tmp_path, monkeypatch):

@@ -59,6 +59,7 @@ class Program:
     gets_cluster: bool = False
     runs_alone: bool = False
     skip_code: int | None = None
+    must_fail: str = ""
 
     @property
     def tool(self) -> str:
@@ -85,6 +86,11 @@ class Program:
 def read_programs() -> dict[str, Program]:
     """Return the entries of ``tools/programs.toml`` by name."""
     table = tomllib.loads((TOOLS / "programs.toml").read_text(encoding="utf-8"))
+    for name, fields in list(table.items()):
+        if changes := fields.pop("no_faults", None):
+            control = fields | changes | {"job": "long"}
+            control["arguments"] = f"{control.get('arguments', '')} --no-faults"
+            table[f"{name}:no-faults"] = control
     return {name: Program(name=name, **fields) for name, fields in table.items()}
 
 

@@ -20,6 +20,12 @@ def check_result(program, code, output):
 
     missed = [row for row in rows if not row["ok"]]
     wrong = [f"not ok: {json.dumps(row)}" for row in missed if not row.get("depends_on_load")]
+    if program.must_fail:
+        if code != 1 or not any(program.must_fail in line for line in wrong):
+            pytest.fail(
+                f"exit code {code}; expected 1, and a failed row with {program.must_fail!r}", pytrace=False
+            )
+        return
     expected_code = 1 if missed else 0
     if wrong or code != expected_code:
         pytest.fail("\n".join([*wrong, f"exit code {code}"]), pytrace=False)
