@@ -148,7 +148,6 @@ def check(
         *slurm_options(run.parent / "site.yaml", variables=variables),
         *case.with_tasks(tasks),
     ]
-    env = driver_environment(cluster)
     log = run.parent / "log.txt"
     widths: dict[Path, int] = {}
     commits: dict[tuple[str, str], set[str]] = {}
@@ -164,7 +163,7 @@ def check(
 
     rows = []
     if kills:
-        code, _ = call(words, env, log, watch)
+        code, _ = call(words, driver_environment(cluster), log, watch)
         # The other tasks go on, so that the next command finds finished shards.
         while case.interrupted_in not in dict(commits.keys()) and cluster.client("squeue", "-h", "-t", "R"):
             watch()
@@ -176,7 +175,7 @@ def check(
         cluster.wait_until_idle(MAX_SECONDS)
         leaks = [path for jobs in run.glob(case.jobs) for path in find_traces(jobs.parent, case.secrets)]
         rows.append(new_row(f"{label}: jobs' files with an entry", len(leaks), "files", at_most=0))
-    is_same = case.read_outcome(run, *call(words, env, log, watch)) == expected
+    is_same = case.read_outcome(run, *call(words, driver_environment(cluster), log, watch)) == expected
     widest = max(widths.values(), default=0)
     rows.append(new_row(f"{label}: the same results", widest, "tasks", ok=is_same and widest == tasks))
     if kills:
