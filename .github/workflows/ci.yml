@@ -62,6 +62,10 @@ jobs:
           fetch-depth: 0
       # The checkout belongs to another user than the container's, and tests have homes of their own.
       - run: git config --system --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run takes the S3 servers from conda-forge
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run ${{ matrix.job }}
       - uses: actions/upload-artifact@v4
         if: failure()
