@@ -94,7 +94,7 @@ def test_a_failed_upload_is_aborted(s3_proxy: Any, s3_url: str) -> None:
             assert len(storage.list_uploads(s3_url)) == 1
             raise KeyError("broken")
 
-    with pytest.raises(KeyError):
+    with pytest.raises(KeyError, match="broken"):
         write_half()
     assert storage.list_uploads(s3_url) == []
     assert not storage.exists(f"{s3_url}/big.bin")

@@ -33,7 +33,7 @@ class Upload:
     """The object that it would create."""
     upload_id: str
     started: float
-    """Start time by the store's clock, in seconds since 1970."""
+    """Start time by the store's clock, in seconds since 1970; the present if the store gives none."""
 
 
 def bucket_and_key(url: str) -> tuple[str, str]:

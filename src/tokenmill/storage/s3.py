@@ -20,6 +20,7 @@ import hashlib
 import random
 import re
 import threading
+import time
 import uuid
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -301,7 +302,8 @@ class S3Store:
                 Upload(
                     url=f"{protocol}://{bucket}/{item['Key']}",
                     upload_id=item["UploadId"],
-                    started=item["Initiated"].timestamp(),
+                    # SeaweedFS 4.18 gives no time. Such an upload counts as new, so that gc spares it.
+                    started=item["Initiated"].timestamp() if "Initiated" in item else time.time(),
                 )
                 for item in page.get("Uploads", [])
                 if item["Key"].startswith(prefix)
