@@ -283,12 +283,20 @@ def real_slurm(own_cluster: None) -> str:
 
 @pytest.fixture(scope="session")
 def shared_data() -> Path:
-    """Folder of real data, in ``TOKENMILL_SHARED`` or in ``shared`` beside the checkout; else a skip."""
-    named = os.environ.get("TOKENMILL_SHARED")
-    root = Path(named) if named else Path(__file__).parents[2] / "shared"
-    if not (root / "data").is_dir():
-        pytest.skip("no real data: set TOKENMILL_SHARED to a folder that holds data/")
-    return root / "data"
+    """Folder of real data; else a skip."""
+    folder: Path = importlib.import_module("tools.lib.program").shared_data()
+    if not folder.is_dir():
+        pytest.skip(f"no real data in {folder}: run tools/make_test_data")
+    return folder
+
+
+@pytest.fixture(scope="session")
+def harness_results(shared_data: Path) -> Path:
+    """Folder of recorded results of lm-evaluation-harness; else a skip."""
+    folder = shared_data / "eval/golden"
+    if not folder.is_dir():
+        pytest.skip(f"no {folder}, which has no public source")
+    return folder
 
 
 @pytest.fixture(scope="session")

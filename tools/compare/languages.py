@@ -184,7 +184,7 @@ def main() -> int:
     parser.add_argument("--work", type=Path, help="folder in which the runs are kept")
     options = parser.parse_args()
     if not shared_data().is_dir():
-        parser.error(f"the shared data is missing: {shared_data()}")
+        parser.error(f"{shared_data()} is missing; run tools/make_test_data")
     crawl = f"{shared_data()}/crawl-data/*/segments/*/warc/*.warc.gz"
     rows = []
     with work_folder(options.work) as folder:

@@ -276,7 +276,7 @@ def main() -> int:
     arguments = parser.parse_args()
     data = shared_data().resolve()
     if not data.is_dir():
-        parser.error(f"{data} is missing; TOKENMILL_SHARED names the folder above it")
+        parser.error(f"{data} is missing; run tools/make_test_data")
     exit_on_sigterm()
     names = arguments.recipes or list(recipes.list_recipes())
     with work_folder(arguments.work) as folder, contextlib.chdir(folder):

@@ -94,7 +94,7 @@ class Page:
 def read_pages(data: Path) -> Iterator[Page]:
     """Pages of the crawl for which there is a gold text or snippets."""
     if not (data / "extraction_gold.jsonl.gz").exists():
-        sys.exit(f"--data: {data} holds no extraction_gold.jsonl.gz with the annotated texts")
+        sys.exit(f"--data: {data} holds no extraction_gold.jsonl.gz; run tools/make_test_data")
     with gzip.open(data / "extraction_gold.jsonl.gz", "rt", encoding="utf-8") as file:
         known = {value["record_id"].strip("<>"): value for value in map(json.loads, file)}
     for index, path in enumerate(sorted((data / "crawl-data").glob("**/*.warc.gz"))):

@@ -22,6 +22,10 @@ from tools.lib.known_misses import mark_known_miss
 TOOLS = Path(__file__).resolve().parents[1]
 ROOT = TOOLS.parent
 CLUSTER = ROOT / "slurm/local_cluster"
+ASSEMBLED = ROOT / ".cache/shared"
+"""Output of tools/make_test_data."""
+SERVERS = ROOT / ".cache/servers/bin"
+"""Programs that ``.ci/run --servers`` installs."""
 TOKENMILL = str(Path(sys.executable).parent / "tokenmill")
 Row = dict[str, Any]
 NO_PEER: Row = {"peer": None, "ratio": None}
@@ -90,7 +94,13 @@ def exit_on_sigterm() -> None:
 
 def shared_data() -> Path:
     """Folder of real data; it may not exist."""
-    return Path(os.environ.get("TOKENMILL_SHARED", ROOT.parent / "shared")) / "data"
+    if named := os.environ.get("TOKENMILL_SHARED"):
+        return Path(named) / "data"
+    beside = ROOT.parent / "shared/data"
+    # With only some parts, tests would fail and benchmarks would measure less than they say.
+    if not beside.is_dir() and (ASSEMBLED / "complete").exists():
+        return ASSEMBLED / "data"
+    return beside
 
 
 def machine() -> str:

@@ -19,6 +19,8 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tools.lib.program import SERVERS
+
 KEY, SECRET = "devkey", "devsecret123"
 """Credentials that both servers accept."""
 PROGRAMS = {"seaweed": "weed", "rclone": "rclone"}
@@ -65,7 +67,7 @@ def environment(endpoint: str) -> dict[str, str]:
 def program_of(name: str) -> str | None:
     """Path of a server's program; None if it is not installed."""
     # PATH is not searched: other versions take other options, and open other ports.
-    return shutil.which(PROGRAMS[name], path=Path(__file__).resolve().parents[2] / ".cache/servers/bin")
+    return shutil.which(PROGRAMS[name], path=SERVERS)
 
 
 @contextmanager
@@ -92,7 +94,8 @@ def _run_server(name: str, program: str, folder: Path, ports: Sequence[int]) -> 
     log = folder.with_suffix(".log")
     command = [program, *_arguments(name, folder, ports)]
     if limit := shutil.which("timeout"):
-        command = [limit, "--foreground", str(_MAX_SECONDS), *command]
+        # SeaweedFS takes 20 seconds to stop by itself, and its objects are not needed again.
+        command = [limit, "--foreground", "--kill-after=1", str(_MAX_SECONDS), *command]
     with log.open("ab") as output:
         process = subprocess.Popen(
             command,

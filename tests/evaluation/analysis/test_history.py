@@ -82,9 +82,9 @@ def test_other_prompts_have_another_digest(change: dict[str, Any]) -> None:
     assert convert_results(LM_EVAL, PATTERN)["tasks"]["arc_easy"]["digest"] == digests[0]
 
 
-def test_of_a_golden_file(shared_data: Path) -> None:
+def test_of_a_golden_file(harness_results: Path) -> None:
     """Results of lm-eval for a real model."""
-    path = shared_data / "eval/golden/lmeval_arc_easy_200.json.gz"
+    path = harness_results / "lmeval_arc_easy_200.json.gz"
     results = json.loads(gzip.decompress(path.read_bytes()))["results"]
     [task] = convert_results({"results": results, "model_name": "SmolLM2"}, PATTERN)["tasks"].values()
     assert task["metrics"]["accuracy_raw"]["value"] == 0.51

@@ -113,20 +113,22 @@ def test_prompts_of_the_suite_are_the_specified_bytes(shared_data: Path, name: s
         assert item.prompt_version == "fineweb-1"
 
 
-def lm_eval(shared_data: Path, name: str) -> list[dict[str, Any]]:
-    with gzip.open(shared_data / "eval" / "golden" / f"lmeval_{name}_200.json.gz") as file:
+def lm_eval(harness_results: Path, name: str) -> list[dict[str, Any]]:
+    with gzip.open(harness_results / f"lmeval_{name}_200.json.gz") as file:
         [documents] = json.load(file)["tasks"].values()
     return list(documents)
 
 
 @pytest.mark.parametrize("name", ["hellaswag", "piqa"])
-def test_prompts_after_examples_are_lm_evals(shared_data: Path, write: Write, name: str) -> None:
+def test_prompts_after_examples_are_lm_evals(
+    shared_data: Path, harness_results: Path, write: Write, name: str
+) -> None:
     """With examples before them, prompts have lm-eval's spaces: hellaswag's two become one."""
     path = shared_data / "eval" / "suite" / f"{name}.validation.jsonl.gz"
     shots = write(f"{name}.train.jsonl", rows_of(path)[-1:])
     asker = TaskManager("", {}, {name: PromptingConfig(num_shots=1)}, (), [shots])
     items = list(asker.read(piece_at(path)))
-    for document in lm_eval(shared_data, name):
+    for document in lm_eval(harness_results, name):
         item = items[document["doc_id"]]
         assert isinstance(item, Item)
         requests = document["requests"]

@@ -9,10 +9,10 @@ import sys
 import pytest
 from own_cluster import has_slurm
 from own_home import get_user_environment
-from tools.lib.program import shared_data
+from tools.lib.program import SERVERS, shared_data
 
 NEEDS = {
-    "data": "the outside data; see TOKENMILL_SHARED",
+    "data": "the outside data; run tools/make_test_data",
     "shared": "the outside folder (TOKENMILL_SHARED) with {}",
     "cluster": "SLURM and its database, which sudo .ci/run --install installs",
     "root": "root, with namespaces and FUSE",
@@ -61,7 +61,7 @@ def _succeeds(*command, **options):
 
 
 def _has_program(name):
-    return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin") is not None
+    return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:{SERVERS}") is not None
 
 
 def _has_package(name):

@@ -100,7 +100,7 @@ def main() -> int:
     parser.add_argument("--word-splitter", default="", help="ours, in place of each language's own")
     options = parser.parse_args()
     if not shared_data().is_dir():
-        parser.error(f"the shared data is missing: {shared_data()}")
+        parser.error(f"{shared_data()} is missing; run tools/make_test_data")
     sample = documents(shared_data())
     pairs = list(zip(sample, peer_reasons(options, sample), strict=True))
     rows = [
