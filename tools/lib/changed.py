@@ -15,7 +15,8 @@ __all__ = ["GitError", "affected_tests", "changed_files"]
 
 _IMPORT_ROOTS = ("src/", "tests/support/", "tests/fake_slurm/")
 _AFFECT_ALL = {"pyproject.toml", "constraints.txt", "src/tokenmill/moved.txt"}
-_PIPELINE, _FILTERS = "src/tokenmill/data/pipeline.py", "src/tokenmill/data/filters/"
+_BLOCK_LIST = "src/tokenmill/data/builtin_blocks.py"
+_FILTERS = "src/tokenmill/data/filters/"
 _CLI = "src/tokenmill/cli/"
 _IMPORT = re.compile(r"\n( *)(?:from ([\w.]+) import (\([^)]*\)|.*)|import ([\w.]+))")
 _ENTRY = re.compile(r"""["' ](\w+(?:\.\w+)+)["',}\n]""")
@@ -104,7 +105,7 @@ def _add_indirect_users(users: defaultdict[str, set[str]], texts: Mapping[str, s
             users[name].add(str(PurePosixPath(name).with_name("__init__.py")))
         kinds = re.findall(r'^ +kind: .* = "(\w+)"', text, re.MULTILINE) if name.startswith(_FILTERS) else []
         if kinds:
-            users[name].discard(_PIPELINE)
+            users[name].discard(_BLOCK_LIST)
             users[name].update(
                 of_all, (test for test, named in kinds_of.items() if named.intersection(kinds))
             )

@@ -8,7 +8,7 @@ Jobs exchange files in the documents format (``document``). Imports go down this
 
 Entries, which recipes name:
 
-    pipeline, fineweb2       pass documents through blocks
+    pipeline, fineweb2       pass documents through blocks, which builtin_blocks lists
     dataset_folder           export for Hugging Face's ``datasets``
     flat_tables/             rows as one CSV, Excel, JSON lines or Parquet file, with the user's columns
     publishing/              the card of a data set, and its way to a folder or the Hub
@@ -25,7 +25,7 @@ Entries, which recipes name:
 
 Reading, writing and blocks:
 
-    block_runner             runs blocks over the documents of a shard
+    block_runner             runs blocks over the documents of a shard; block_report shows what they did
     rows, readers, writers   files as unchanged rows, or as documents
     removal_rules/           keeps removed documents out of every job
     extract, decontaminate   the blocks that extract the main text of a page, and that find benchmark items

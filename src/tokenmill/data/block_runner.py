@@ -1,21 +1,27 @@
-"""Running blocks over the documents of a shard, for the pipeline job and every other job that filters.
+"""Runs blocks over the documents of a shard, for the pipeline job and every other job that filters.
 
-    reader ──> block ──> block ──> port of the kept documents
-                 └─────────┴─────> port of the rejected ones, each with its block and reason
+    reader ──> block ──> block ──> _KeptOutput
+                 └─────────┴─────> _RejectedOutput: the dropped documents, each with its block and reason
 
-Documents travel in batches. An ``Account`` counts what the reader has read and skipped, and a
-``DocumentGuard`` handles the documents on which a block fails.
+A shard consists of pieces, which are files or byte ranges of files. The reader yields their documents in
+batches, and each block is a generator over batches. If a block raises on a document, its ``DocumentGuard``
+drops that document, as far as the job tolerates failures.
+
+Removal rules match the documents that a user has taken out of the run with ``tokenmill remove``. These
+documents reach neither an output nor the report.
 
 This module imports no built-in block, so that a job loads only those that it uses.
 """
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.document import EXTENSION, Document
+from tokenmill.data.block_report import Samples, count_content_kinds, report_blocks
+from tokenmill.data.document import EXTENSION as DOCUMENTS_EXTENSION
+from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.custom import CustomBlock, block_of
 from tokenmill.data.guard import DocumentGuard
@@ -28,20 +34,12 @@ from tokenmill.data.readers import (
     report_reading,
 )
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
-from tokenmill.data.removal_rules.rules import Rules
-from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import FormatError
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.task.document_watch import shorten
-from tokenmill.telemetry import Counters
 
 __all__: list[str] = []
-
-_MAX_KEPT = 4
-_MAX_REJECTS = 24
-_MAX_PER_REASON = 2
-_EXCERPT = 700
 
 
 def run_blocks(
@@ -54,143 +52,142 @@ def run_blocks(
 ) -> None:
     """Pass the shard's documents through blocks, write them, and report.
 
-    A block may be any object with a ``judge`` or ``process`` method. If nothing can change the documents of
-    another job, the outputs refer to that job's files; they are still read, for the counters.
-    With ``selects_rows``, the blocks change no text, and so get the rows of a table whole.
+    Args:
+        task: has the shard, and takes the outputs.
+        blocks: each is a ``Block``, or any object with a ``judge`` or ``process`` method.
+        reader: the input and its format.
+        writer: the output ports and their format.
+        selects_rows: the blocks change no text, so that the rows of an input table can pass unchanged.
     """
-    steps = [block if isinstance(block, Block) else block_of(block) for block in blocks]
-    _make_names_unique(steps)
-    account = account_of(task)
-    if selects_rows:
-        account.row_mode = choose_row_mode(task, reader)
-    samples = Samples(removals=read_run_rules(task))
-    # The writers, not the reader, apply the lists of `tokenmill remove`. They see a page as that command did,
-    # without the boilerplate that may match a list.
-    account.is_removed = None
+    pipeline = [block if isinstance(block, Block) else block_of(block) for block in blocks]
+    _make_names_unique(pipeline)
+    account = _open_account(task, reader, selects_rows=selects_rows)
+    samples = Samples(removals=read_run_rules(task))  # example documents for the report
+
     pieces = pieces_of(task, reader.input)
-    max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in steps) else 1
+    max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in pipeline) else 1
     batches = read_batches(pieces, reader, account, max_documents=max_documents)
+
     with contextlib.ExitStack() as stack:
-        kept: PortWriter | None = None
-        rejected: PortWriter | None = None
-        if _changes_nothing(task, steps, reader, writer):
-            for piece in (piece for piece in pieces if piece.start == 0):  # other shards have the rest
-                task.refer(piece, f"{writer.port}/{piece.name.partition('/')[2]}")
+        kept_writer = None
+        if _would_only_copy(task, pipeline, reader, writer):
+            _link_input_files(task, pieces, writer.port)  # the documents are still read, for the counters
         else:
-            kept = stack.enter_context(PortWriter(task, writer.port, writer))
+            kept_writer = stack.enter_context(PortWriter(task, writer.port, writer))
+        rejected_writer = None
         if writer.rejected_port:
-            config = replace(writer, format="documents")
-            rejected = stack.enter_context(PortWriter(task, writer.rejected_port, config, skip_empty=True))
-        _Outputs(task, kept, rejected, samples).drain(batches, steps)
-        report_reading(task, account)  # may reject the input, so it runs before the files are finalised
-    _report(task, account, steps, samples)
+            options = replace(writer, format="documents")
+            rejected_writer = stack.enter_context(
+                PortWriter(task, writer.rejected_port, options, skip_empty=True)
+            )
+        rejected = _RejectedOutput(task, rejected_writer, samples)
+        kept = _KeptOutput(task, kept_writer, samples, rejected)
+
+        for batch in _chain_blocks(task, pipeline, batches, rejected):
+            kept.write(batch)
+        # This raises if too much of the input was broken, so it comes before the writers finish their files.
+        report_reading(task, account)
+    report_blocks(task, account, pipeline, samples)
 
 
-def _changes_nothing(task: Task, blocks: Sequence[Block], reader: ReaderConfig, writer: WriterConfig) -> bool:
-    """Whether the job would only copy documents files of its run; the same for all its shards."""
-    name, sharding = reader.input or next(iter(task.shard.inputs)), task.job.sharding
-    is_cut = (
-        sharding.mode == "pieces"
-        and not sharding.each
-        and (sharding.over == name or len(task.job.inputs) == 1)
-    )
-    return (
-        task.referable.get(name) == frozenset([EXTENSION])
-        and (is_cut or task.num_shards == 1)  # else several shards read the same file
-        and task.world_size == 1
-        and all(block.changes_nothing for block in blocks)
-        and reader == ReaderConfig(input=reader.input)
-        and writer == WriterConfig(port=writer.port, rejected_port=writer.rejected_port)
-    )
+def _chain_blocks(
+    task: Task, blocks: Sequence[Block], batches: Iterator[Batch], rejected: "_RejectedOutput"
+) -> Iterator[Batch]:
+    """Chain the blocks' generators. Iterating over the result pulls each batch through all the blocks."""
+    batches = rejected.flush_after_each(batches)
+    for block in blocks:
+        block.on_drop = rejected.add
+        block.document_guard = DocumentGuard(task, block.name, block.drop_failed)
+        batches = block.run_batches(batches)
+    return batches
 
 
-class _Outputs:
-    """Writes the kept and the dropped documents, both in an order that does not depend on the batches."""
+class _RejectedOutput:
+    """Counts the dropped documents, and writes them in input order if there is a writer.
+
+    In a batch [a, b], the first block may drop b before the second block drops a. So that the output does not
+    depend on the batch size, such drops are buffered until the batch has passed all blocks.
+    """
+
+    def __init__(self, task: Task, writer: PortWriter | None, samples: Samples) -> None:
+        self._task = task
+        self._writer = writer
+        self._samples = samples
+        self._batch_size = 0  # of the batch that is passing through the blocks; 0 between batches
+        self._buffer: dict[int, tuple[str, str]] = {}  # id(document) -> the block's name and the reason
+
+    def add(self, document: Document, block_name: str, reason: str) -> None:
+        """Take a document that a block has dropped."""
+        if self._batch_size > 1:
+            self._buffer[id(document)] = (block_name, reason)
+        else:
+            self._write(document, block_name, reason)
+
+    def flush_after_each(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """Yield the reader's batches unchanged, and write the buffered drops after each batch."""
+        for batch in batches:
+            self._batch_size = len(batch)
+            yield batch  # the blocks run here, and call `add`
+            self._batch_size = 0
+            for document in batch:
+                drop = self._buffer.pop(id(document), None)
+                if drop is not None:
+                    self._write(document, *drop)
+            assert not self._buffer, "a block that takes batches has dropped a document that it was not given"
+
+    def _write(self, document: Document, block_name: str, reason: str) -> None:
+        self._samples.reject(document, block_name, reason)
+        count_content_kinds(document, f"rejected/{block_name}/{reason}", self._task.counters)
+        if self._writer is None:
+            return
+        verdict = {"rejected_by": block_name, "reason": reason}
+        document.annotate(verdict)
+        try:
+            self._writer.write(document)
+        except FormatError as error:  # JSON cannot hold the document, so write only its name and the error
+            metadata = {**verdict, "error": f"{error.what}: {error.got}"}
+            self._writer.write(Document(shorten(document.id), "", shorten(document.url), metadata))
+
+
+class _KeptOutput:
+    """Counts the documents that have passed all blocks, and writes them if there is a writer."""
 
     def __init__(
-        self, task: Task, kept: PortWriter | None, rejected: PortWriter | None, samples: "Samples"
+        self, task: Task, writer: PortWriter | None, samples: Samples, rejected: _RejectedOutput
     ) -> None:
         self._task = task
-        self._kept = kept
-        self._rejected = rejected
+        self._writer = writer
         self._samples = samples
+        self._rejected = rejected
         self._guard = DocumentGuard(task, "writer")
-        self._is_holding = False
-        self._held: dict[int, tuple[str, str]] = {}
-        """Block and reason for each dropped document of the current batch, by the object's ``id``."""
 
-    def drain(self, batches: Iterator[Batch], blocks: Sequence[Block]) -> None:
-        """Pass all batches through the blocks, and write the results."""
-        # This only chains generators. The last loop pulls each batch through all the blocks.
-        batches = self._reject_in_order(batches)
-        for block in blocks:
-            block.on_drop = self._drop
-            block.document_guard = DocumentGuard(self._task, block.name, block.drop_failed)
-            batches = block.run_batches(batches)
-        for batch in batches:
-            self._keep(batch)
-
-    def _reject_in_order(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        """Pass batches on, and write the dropped documents of each once all blocks have seen it."""
-        for batch in batches:
-            self._is_holding = len(batch) > 1
-            yield batch
-            self._is_holding = False
-            for document in batch:
-                if verdict := self._held.pop(id(document), None):
-                    self._drop(document, *verdict)
-            assert not self._held, "a block that takes batches has dropped a document that it was not given"
-
-    def _drop(self, document: Document, block: str, reason: str) -> None:
-        """Record a dropped document, or hold it back until its batch has passed all blocks."""
-        if self._is_holding:
-            self._held[id(document)] = (block, reason)
-            return
-        self._samples.reject(document, block, reason)
-        _count_kinds(document, f"rejected/{block}/{reason}", self._task.counters)
-        if self._rejected is not None:
-            _write_rejected(self._rejected, document, {"rejected_by": block, "reason": reason})
-
-    def _keep(self, batch: Batch) -> None:
-        """Write a batch of kept documents, one by one if the writer cannot take the batch whole."""
-        if self._kept is not None and not self._kept.try_batch(batch):
-            batch = [document for document in batch if self._write_alone(self._kept, document)]
-        if len(self._samples.kept) < _MAX_KEPT:
-            for document in batch:
-                self._samples.keep(document)
+    def write(self, batch: Batch) -> None:
+        """Write a batch at once, or one document at a time if the writer cannot take the batch whole."""
+        if self._writer is not None:
+            is_written = self._writer.try_batch(batch)
+            if not is_written:
+                batch = self._write_one_by_one(self._writer, batch)
+        self._samples.keep_batch(batch)
         for document in batch:
             if document.metadata:
-                _count_kinds(document, "kept", self._task.counters)
+                count_content_kinds(document, "kept", self._task.counters)
 
-    def _write_alone(self, kept: PortWriter, document: Document) -> bool:
-        """Write a document and return True, or count why it was not written."""
-        try:
-            if kept.write(document):
-                return True
-            self._task.counters.add("writer/dropped/removed", 1)  # no copy goes to the rejected documents
-        except FormatError as error:  # a block has left a value that JSON cannot hold
-            self._guard.skip(document, error)
-            self._task.counters.add("writer/dropped/raised", 1)
-            self._drop(document, "writer", "raised")
-        return False
-
-
-def _write_rejected(rejected: PortWriter, document: Document, verdict: Mapping[str, str]) -> None:
-    """Write a dropped document; only its name and the error, if JSON cannot hold it."""
-    document.annotate(verdict)
-    try:
-        rejected.write(document)
-    except FormatError as error:
-        metadata = {**verdict, "error": f"{error.what}: {error.got}"}
-        rejected.write(Document(shorten(document.id), "", shorten(document.url), metadata))
-
-
-def _count_kinds(document: Document, outcome: str, counters: Counters) -> None:
-    """Count a document under its kinds of content, if this job or an earlier one has noted them."""
-    kinds = document.metadata.get(KINDS_KEY)
-    for kind in kinds if isinstance(kinds, list) else ():
-        if kind in CONTENT_KINDS:
-            counters.add(f"content/{kind}/{outcome}", 1)
+    def _write_one_by_one(self, writer: PortWriter, batch: Batch) -> Batch:
+        """Return the documents that could be written, and count the others."""
+        written = []
+        for document in batch:
+            try:
+                is_written = writer.write(document)
+            except FormatError as error:  # a block has left a value that JSON cannot hold
+                self._guard.skip(document, error)
+                self._task.counters.add("writer/dropped/raised", 1)
+                self._rejected.add(document, "writer", "raised")
+                continue
+            if is_written:
+                written.append(document)
+            else:  # a removal rule matches the document
+                self._task.counters.add("writer/dropped/removed", 1)
+        return written
 
 
 def _make_names_unique(blocks: Sequence[Block]) -> None:
@@ -202,58 +199,47 @@ def _make_names_unique(blocks: Sequence[Block]) -> None:
             block.name = f"{block.name}_{seen[block.name]}"
 
 
-@dataclass(kw_only=True)
-class Samples:
-    """Example documents for the report."""
-
-    kept: list[dict[str, str]] = field(default_factory=list)
-    """Documents that reached the end."""
-    rejected: list[dict[str, str]] = field(default_factory=list)
-    """Documents dropped on the way, a few per reason."""
-    reasons: dict[str, int] = field(default_factory=dict)
-    """Samples per reason."""
-    removals: Rules | None = None
-    """The run's removal rules. A document that they match is never shown."""
-
-    def _may_show(self, document: Document) -> bool:
-        return self.removals is None or not self.removals.match(document)
-
-    def keep(self, document: Document) -> None:
-        """Add a kept document to the examples, unless there are enough."""
-        if len(self.kept) < _MAX_KEPT and self._may_show(document):
-            self.kept.append(excerpt(document, ""))
-
-    def reject(self, document: Document, block: str, reason: str) -> None:
-        """Add a dropped document to the examples, unless there are enough in all or for its reason."""
-        note = f"{block}: {reason}"
-        has_room = len(self.rejected) < _MAX_REJECTS and self.reasons.get(note, 0) < _MAX_PER_REASON
-        if has_room and self._may_show(document):
-            self.reasons[note] = self.reasons.get(note, 0) + 1
-            self.rejected.append(excerpt(document, note))
+def _open_account(task: Task, reader: ReaderConfig, *, selects_rows: bool) -> Account:
+    """Return the reader's ``Account``, which has its settings for this job and counts what it reads."""
+    account = account_of(task)
+    if selects_rows:
+        account.row_mode = choose_row_mode(task, reader)
+    # Turn off the reader's check of the removal rules, and leave it to the writers. The reader sees a web
+    # page before its text is extracted, when a rule could match mere boilerplate.
+    account.is_removed = None
+    return account
 
 
-def excerpt(document: Document, note: str) -> dict[str, str]:
-    """The start of a document as an item of a report."""
-    text = document.text
-    shown = text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]} … ({len(text):,} characters)"
-    item = {"title": document.url or document.id, "text": shown, "note": note}
-    # Half a surrogate pair, which a block may have left, cannot be stored.
-    return {key: str(value).encode(errors="replace").decode() for key, value in item.items()}
+def _would_only_copy(task: Task, blocks: Sequence[Block], reader: ReaderConfig, writer: WriterConfig) -> bool:
+    """Return whether the output would equal an earlier job's files. All shards get the same answer."""
+    input_name = reader.input or next(iter(task.shard.inputs))
+    # `referable` has the inputs to which an output may link, each with the extensions of its files.
+    if task.referable.get(input_name) != frozenset([DOCUMENTS_EXTENSION]):
+        return False
+    if not _is_read_once(task, input_name):
+        return False
+    if not all(block.changes_nothing for block in blocks):
+        return False
+    default_reader = ReaderConfig(input=reader.input)
+    default_writer = WriterConfig(port=writer.port, rejected_port=writer.rejected_port)
+    return reader == default_reader and writer == default_writer
 
 
-def _report(task: Task, account: Account, blocks: Sequence[Block], samples: Samples) -> None:
-    for block in blocks:
-        block.tally.write(task.counters, block.name)
-    funnel = [("read", account.documents)] + [(block.name, block.tally.documents_out) for block in blocks]
-    task.report.bars("Documents after each block", unit="documents", rows=funnel)
-    drops = [
-        (f"{block.name}: {reason}", count)
-        for block in blocks
-        for reason, count in sorted(block.tally.dropped.items(), key=lambda item: (-item[1], item[0]))
-    ]
-    if drops:
-        task.report.bars("Why documents were dropped", unit="documents", rows=drops, by_value=True)
-    seconds = [(block.name, round(block.tally.seconds, 3)) for block in blocks]
-    task.report.bars("CPU time in each block", unit="s", rows=seconds)
-    task.report.texts("Kept documents", items=samples.kept)
-    task.report.texts("Dropped documents", items=samples.rejected)
+def _is_read_once(task: Task, input_name: str) -> bool:
+    """Return whether only one shard and one rank of the job read each document of an input."""
+    if task.world_size > 1:
+        return False
+    if task.num_shards == 1:
+        return True
+    sharding = task.job.sharding
+    if sharding.mode != "pieces" or sharding.each:  # these give several shards the same files
+        return False
+    return sharding.over == input_name or len(task.job.inputs) == 1  # whether this input is the one split
+
+
+def _link_input_files(task: Task, pieces: Sequence[Piece], port: str) -> None:
+    """Make the input files outputs of this job, without copying them."""
+    for piece in pieces:
+        if piece.start == 0:  # of the shards that share a file, the first one links it
+            _input_port, _, file_name = piece.name.partition("/")
+            task.refer(piece, f"{port}/{file_name}")

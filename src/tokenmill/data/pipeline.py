@@ -1,67 +1,28 @@
-"""The pipeline job: read documents, pass them through blocks, write them to a port.
+"""The pipeline job: read documents, pass them through blocks, and write the documents that remain.
 
-A block is one step that drops or changes documents, like a ``PipelineStep`` of datatrove. A port is a named
-output of a job. ``BlockConfig`` lists the configs of the built-in blocks, and ``BLOCKS`` maps each config to
-its block. ``run`` builds the blocks for one shard, and ``block_runner`` runs them.
+    blocks: [{kind: language}, {kind: pii}]        reader ──> Language ──> Pii ──> writer
+
+A block is one step that drops or changes documents, like a ``PipelineStep`` of datatrove. ``builtin_blocks``
+lists ours, and a custom block is a user's class. A port is a named output of a job.
+
+``run`` builds the blocks for one shard, and ``block_runner`` runs them.
 """
 
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from tokenmill.config.values import added
 from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, pieces_of, with_inputs
-from tokenmill.data.block_runner import Samples, excerpt, run_blocks
-from tokenmill.data.classifiers.encoder_loading import PACKAGES
-from tokenmill.data.decontaminate import Decontaminate, DecontaminateConfig
-from tokenmill.data.extract import Extract, ExtractConfig
+from tokenmill.data.block_report import Samples, excerpt
+from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
+from tokenmill.data.classifiers.encoder_loading import PACKAGES as ENCODER_PACKAGES
 from tokenmill.data.filters.base import Block
-from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
-from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
-from tokenmill.data.filters.c4_paragraphs import C4Paragraphs, C4ParagraphsConfig
-from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig
-from tokenmill.data.filters.call import Call, CallConfig
-from tokenmill.data.filters.citations import Citations, CitationsConfig
-from tokenmill.data.filters.classifier import Classifier, ClassifierConfig
-from tokenmill.data.filters.code_origin import (
-    CodeLanguage,
-    CodeLanguageConfig,
-    CodeLicence,
-    CodeLicenceConfig,
-    CodeSource,
-    CodeSourceConfig,
-)
-from tokenmill.data.filters.code_quality import CodeQuality, CodeQualityConfig
-from tokenmill.data.filters.consent import Consent, ConsentConfig, RobotsTxt, RobotsTxtConfig
 from tokenmill.data.filters.custom import CustomBlock, block_of, with_kind
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
-from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualityConfig
-from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
-from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig
-from tokenmill.data.filters.language import Language, LanguageConfig
-from tokenmill.data.filters.mend_text import MendText, MendTextConfig
 from tokenmill.data.filters.on_prose import keeping_structure
-from tokenmill.data.filters.page_language import PageLanguage, PageLanguageConfig
-from tokenmill.data.filters.perplexity import Perplexity, PerplexityConfig
-from tokenmill.data.filters.pii import Pii, PiiConfig
-from tokenmill.data.filters.regex import Regex, RegexConfig
-from tokenmill.data.filters.sample import Sample, SampleConfig
-from tokenmill.data.filters.secrets import Secrets, SecretsConfig
-from tokenmill.data.filters.split import Split, SplitConfig
-from tokenmill.data.filters.stochastic import Stochastic, StochasticConfig
-from tokenmill.data.filters.structure_quality import StructureQuality, StructureQualityConfig
-from tokenmill.data.filters.symbol_lines import SymbolLines, SymbolLinesConfig
-from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
-from tokenmill.data.filters.unigram import Unigram, UnigramConfig
-from tokenmill.data.filters.url import Url, UrlConfig
-from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
-from tokenmill.data.readers import (
-    ReaderConfig,
-    account_of,
-)
-from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
+from tokenmill.data.readers import ReaderConfig, account_of
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import FixScope, TokenmillError
 from tokenmill.run_folder.jobs.job import Task
@@ -69,6 +30,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 
+# Some of these names are imported only because users import them from here.
 __all__ = [
     "BLOCKS",
     "BlockConfig",
@@ -80,83 +42,6 @@ __all__ = [
     "run",
     "run_blocks",
 ]
-
-BlockConfig = (
-    UrlConfig
-    | ExtractConfig
-    | LanguageConfig
-    | GopherRepetitionConfig
-    | GopherQualityConfig
-    | C4QualityConfig
-    | C4ParagraphsConfig
-    | C4BadWordsConfig
-    | FineWebQualityConfig
-    | SampleConfig
-    | ByLanguageConfig
-    | CallConfig
-    | CitationsConfig
-    | ClassifierConfig
-    | CodeLanguageConfig
-    | CodeLicenceConfig
-    | CodeQualityConfig
-    | CodeSourceConfig
-    | ConsentConfig
-    | DecontaminateConfig
-    | EncoderConfig
-    | MendTextConfig
-    | PageLanguageConfig
-    | PerplexityConfig
-    | PiiConfig
-    | RegexConfig
-    | RobotsTxtConfig
-    | SecretsConfig
-    | SplitConfig
-    | StochasticConfig
-    | StructureQualityConfig
-    | SymbolLinesConfig
-    | ToxicWordsConfig
-    | UnigramConfig
-    | UpsampleConfig
-    | WebLinesConfig
-)
-BLOCKS: Mapping[type, Callable[[Any], Block]] = {
-    UrlConfig: Url,
-    ExtractConfig: Extract,
-    LanguageConfig: Language,
-    GopherRepetitionConfig: GopherRepetition,
-    GopherQualityConfig: GopherQuality,
-    C4QualityConfig: C4Quality,
-    C4ParagraphsConfig: C4Paragraphs,
-    C4BadWordsConfig: C4BadWords,
-    FineWebQualityConfig: FineWebQuality,
-    SampleConfig: Sample,
-    ByLanguageConfig: ByLanguage,
-    CallConfig: Call,
-    CitationsConfig: Citations,
-    ClassifierConfig: Classifier,
-    CodeLanguageConfig: CodeLanguage,
-    CodeLicenceConfig: CodeLicence,
-    CodeQualityConfig: CodeQuality,
-    CodeSourceConfig: CodeSource,
-    ConsentConfig: Consent,
-    DecontaminateConfig: Decontaminate,
-    EncoderConfig: EncoderClassifier,
-    MendTextConfig: MendText,
-    PageLanguageConfig: PageLanguage,
-    PerplexityConfig: Perplexity,
-    PiiConfig: Pii,
-    RegexConfig: Regex,
-    RobotsTxtConfig: RobotsTxt,
-    SecretsConfig: Secrets,
-    SplitConfig: Split,
-    StochasticConfig: Stochastic,
-    StructureQualityConfig: StructureQuality,
-    SymbolLinesConfig: SymbolLines,
-    ToxicWordsConfig: ToxicWords,
-    UnigramConfig: Unigram,
-    UpsampleConfig: Upsample,
-    WebLinesConfig: WebLines,
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -179,20 +64,25 @@ class PipelineConfig:
     list items and paragraphs that mention JavaScript or cookies, and count no punctuation as words."""
 
     def __post_init__(self) -> None:
-        """Give custom blocks the kind by which workers find their class."""
+        """Set the ``kind`` of each custom block to its class's dotted name, which workers import."""
         object.__setattr__(self, "blocks", tuple(map(with_kind, self.blocks)))
 
 
-# The decorators describe the job before it runs: its kind, its inputs and outputs, its cost, and what to load
-# ahead of the first shard.
-@role("pipeline")
-@ports(
-    lambda config: Ports(
-        needs=(config.reader.input, *names_of_inputs(config.blocks)),
+def _declare_ports(config: PipelineConfig) -> Ports:
+    """Return the job's required inputs, its outputs, and the optional packages that it needs."""
+    block_inputs = names_of_inputs(config.blocks)  # such as a blocklist, or the model of a classifier
+    has_encoder = any(isinstance(block, EncoderConfig) for block in config.blocks)
+    return Ports(
+        needs=(config.reader.input, *block_inputs),
         gives=(config.writer.port, config.writer.rejected_port),
-        packages=PACKAGES if any(isinstance(block, EncoderConfig) for block in config.blocks) else (),
+        packages=ENCODER_PACKAGES if has_encoder else (),
     )
-)
+
+
+# The decorators describe the job before it runs. `role` names its kind, `ports` its inputs and outputs,
+# `workload` its cost, and `Preloads` what a worker can load ahead of the first shard.
+@role("pipeline")
+@ports(_declare_ports)
 @workload(
     lambda config: pipeline_workload(config.blocks, config.reader.input, config.writer, config.reader.format)
 )
@@ -208,26 +98,36 @@ def run(config: PipelineConfig, task: Task) -> None:
         InputError: an input file is missing.
         ConfigError: a block's config is invalid.
     """
-    blocks = [_block(block, index, task, config) for index, block in enumerate(config.blocks)]
-    reader = config.reader
-    if not reader.input:  # by default, the documents are the only input that no block reads
-        others = [name for name in task.shard.inputs if name not in names_of_inputs(config.blocks)]
-        reader = replace(reader, input=others[0]) if len(others) == 1 else reader
-    run_blocks(task, blocks, reader=reader, writer=config.writer)
+    blocks = [_build_block(config, index, task) for index in range(len(config.blocks))]
+    run_blocks(task, blocks, reader=_resolve_reader(config, task), writer=config.writer)
 
 
-def _block(config: BlockConfig | CustomBlock, index: int, task: Task, pipeline: PipelineConfig) -> Block:
-    """Build a block from its config. An error's suggested fix gets the block's index in the pipeline."""
+def _build_block(config: PipelineConfig, index: int, task: Task) -> Block:
+    """Build the block at an index of the pipeline."""
+    block: Block
     try:
-        resolved = with_inputs(config, task)
-        if isinstance(resolved, EncoderConfig):
-            block: Block = EncoderClassifier(resolved, task.job.resources)
+        block_config = with_inputs(config.blocks[index], task)  # replaces each `input:NAME` with a path
+        if isinstance(block_config, EncoderConfig):  # a neural classifier, which runs on the job's resources
+            block = EncoderClassifier(block_config, task.job.resources)
+        elif type(block_config) in BLOCKS:
+            block = BLOCKS[type(block_config)](block_config)
         else:
-            block = BLOCKS.get(type(config), block_of)(resolved)
+            block = block_of(block_config)  # wraps a custom block
     except TokenmillError as error:
-        error.scope_fix(FixScope(block=index))
+        error.scope_fix(FixScope(block=index))  # so that the `--set` in the message names this block
         raise
-    if pipeline.keep_structure:
-        block = keeping_structure(block, resolved, keep_prose=pipeline.keep_prose)
+    if config.keep_structure:
+        block = keeping_structure(block, block_config, keep_prose=config.keep_prose)
     block.position = index
     return block
+
+
+def _resolve_reader(config: PipelineConfig, task: Task) -> ReaderConfig:
+    """Return the reader's options. Its input is by default the only one that no block reads."""
+    if config.reader.input:
+        return config.reader
+    block_inputs = names_of_inputs(config.blocks)
+    other_inputs = [name for name in task.shard.inputs if name not in block_inputs]
+    if len(other_inputs) == 1:
+        return replace(config.reader, input=other_inputs[0])
+    return config.reader

@@ -10,7 +10,8 @@ import numpy as np
 
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import excerpt, run_blocks
+from tokenmill.data.block_report import excerpt
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES

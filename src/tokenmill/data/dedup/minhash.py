@@ -1,15 +1,18 @@
 """MinHash signatures, the first job in the removal of near-duplicate documents.
 
-A document's signature is, for each of P hash functions, the smallest hash of its word n-grams. Two documents
-agree in one of them with probability J, the Jaccard similarity of their n-grams; P = bands x rows, and
-documents that agree in all rows of some band become a pair: with probability
-``1 - (1 - J ** rows) ** bands``.
+    text ──> words ──> hashes of n-grams ──> signature ──> one hash per band
 
-    signatures ──> buckets.py ──> clusters/ ──> drop.py
-                       └── index.py: what later documents are compared to
-    gang.py: from documents to clusters in the memory of a gang
+A document's signature has one number for each of many hash functions: the smallest hash of its word n-grams.
+Two documents agree in such a number with probability J, the Jaccard similarity of their n-grams. The
+signature is cut into ``num_bands`` bands of ``rows_per_band`` numbers. Two documents that agree in a whole
+band become a pair of duplicates, which has the probability ``1 - (1 - J ** rows_per_band) ** num_bands``.
 
-The later jobs find the pairs, join the pairs into clusters, and drop all but one document of each cluster.
+    run_signatures ──> run_buckets ──> run_clusters ──────> run_filter
+    hashes the bands   finds pairs     joins the pairs      keeps one document of each cluster
+
+``run_together`` does the first three jobs in the memory of one gang. ``run_index`` stores band hashes as an
+index, against which a later corpus is deduplicated. Recipes name all these jobs through this module, so it
+imports those that it does not define. The decorators ``compiled`` and ``compiled_lean`` mark Numba kernels.
 
 Broder 1997, "On the resemblance and containment of documents"; Leskovec et al., "Mining of Massive Datasets",
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
@@ -21,8 +24,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.config import values
-from tokenmill.config.values import check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
@@ -61,11 +63,11 @@ __all__ = [
     "run_signatures",
     "run_together",
 ]
-_MASK = (1 << 64) - 1
+_UINT64_MASK = (1 << 64) - 1
 NUMBER = np.uint64(0xB89E6875B980C644)
-"""Hash of any normalised number: ``hash_codes`` of 0, precomputed so that importing compiles nothing."""
-_BLOCK = 2048
-"""N-grams per pass: they stay in the fastest cache."""
+"""The hash of the word "0", to which every number is normalised unless numbers are distinguished."""
+_NGRAMS_PER_PASS = 2048
+"""This many hashes stay in the processor's fastest cache."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,10 +91,10 @@ class SignaturesConfig:
     """Seed of the hash functions."""
     priority: PriorityConfig = field(default_factory=PriorityConfig)
     """Choice of the survivor of a cluster."""
-    numbers_alike: bool = values.added(False)
+    numbers_alike: bool = added(False)
     """Treat all numbers as equal in every text, as the papers and the first release do; if not, numbers are
     distinguished in tables and the like, where one word in ten is a number."""
-    skip_licence_headers: bool = values.added(False)
+    skip_licence_headers: bool = added(False)
     """Leave out the legal paragraphs of the comments at the top of a source file. They stay in its text."""
 
     def __post_init__(self) -> None:
@@ -101,165 +103,152 @@ class SignaturesConfig:
         check_range(self, "false_positive_weight", at_least=0, at_most=1)
 
 
-def bands_and_rows(config: SignaturesConfig) -> tuple[int, int]:
-    """Bands and rows of a signature: as given, or the best ones for the threshold.
-
-    The best ones minimise the weighted areas of false positives and false negatives under the curve of
-    ``match_probability``; datasketch finds them.
-    """
-    if not config.threshold:
-        return config.num_bands, config.rows_per_band
-    datasketch = optional("datasketch", "the choice of bands and rows for a threshold")
-    weights = (config.false_positive_weight, 1 - config.false_positive_weight)
-    num_hashes = config.num_bands * config.rows_per_band
-    lsh = datasketch.MinHashLSH(threshold=config.threshold, num_perm=num_hashes, weights=weights)
-    return int(lsh.b), int(lsh.r)
-
-
-def match_probability(jaccard: float, config: SignaturesConfig) -> float:
-    """Probability that two documents of a Jaccard similarity become a pair."""
-    bands, rows = bands_and_rows(config)
-    return float(1 - (1 - jaccard**rows) ** bands)
-
-
-class MinHasher:
-    """Computes one hash for each band of a document's signature.
-
-    ``settings`` is a digest of the options that must be equal for two signatures to be comparable.
-    """
-
-    has_checks = False
-    unhashed = "too_short"
-
-    def __init__(self, config: SignaturesConfig) -> None:
-        self._n, self._numbers_alike = config.ngram_words, config.numbers_alike
-        self.num_bands, rows = bands_and_rows(config)
-        self._functions = hash_functions(config)
-        self._function_table = np.array(self._functions)
-        numbers = () if config.numbers_alike else ("numbers of tables",)
-        self._skips_headers = config.skip_licence_headers
-        headers = ("no licence headers",) if self._skips_headers else ()
-        self.settings = settings_digest(
-            "minhash", self._n, self.num_bands, rows, config.seed, *numbers, *headers
-        )
-
-    def hash(self, document: Document, text_hash: tuple[int, int], row: Rows) -> bool:
-        """Fill a row with the bands' hashes; False if the text is blank.
-
-        A text with fewer words than an n-gram is one n-gram.
-        """
-        if self._skips_headers:
-            text = strip_licence_header(document.text)
-            document = Document(id=document.id, text=text, metadata=document.metadata)
-        # In prose all numbers count as one word. Short texts and tables may differ only in their numbers.
-        words = compared_words(document, numbers=False)
-        if len(words) < self._n or not (self._numbers_alike or _is_prose(words)):
-            words = compared_words(document, numbers=True)
-        if not len(words):
-            return False
-        minima = signature(words, min(self._n, len(words)), *self._functions)
-        row[:] = band_hashes(minima, self.num_bands)
-        return True
-
-    def hash_batch(
-        self, documents: Sequence[Document], texts: Sequence[bytes], rows: Rows
-    ) -> NDArray[np.bool_]:
-        """Fill the rows of ordinary prose in one kernel call, and return a mask of the rows that are filled.
-
-        The caller passes the other documents to ``hash``, which would give the same rows for prose.
-        """
-        if self._skips_headers:
-            return np.zeros(len(documents), np.bool_)
-        data = np.frombuffer(b"".join(texts), np.uint8)
-        ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
-        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, self._n, self._function_table, rows)
-        for index, document in enumerate(documents):
-            if "language" in document.metadata and lexicon_of(document).segment is not None:
-                is_hashed[index] = False  # its language has other words
-        return is_hashed
-
-
-@compiled
-def _hash_prose(
-    data: Bytes, ends: NDArray[np.int64], folded: Ints, kinds: Bytes, n: int, functions: Rows, rows: Rows
-) -> NDArray[np.bool_]:
-    """Fill the row of each text in ``data`` that needs no rule for other scripts, tables or short texts."""
-    is_hashed = np.zeros(len(ends), np.bool_)
-    start = 0
-    for index in range(len(ends)):
-        text = data[start : ends[index]]
-        start = ends[index]
-        if num_unspaced(text):
-            continue
-        words, is_complete = normals_of(text, folded, kinds)
-        if is_complete and len(words) >= n and _is_prose(words):
-            minima = signature(words, n, functions[0], functions[1])
-            copy_into(rows[index], band_hashes(minima, rows.shape[1]))
-            is_hashed[index] = True
-    return is_hashed
-
-
-@compiled_lean
-def _is_prose(words: Hashes) -> bool:
-    """Whether fewer than one word in ten is a number."""
-    numbers = 0
-    for word in words:
-        numbers += word == NUMBER
-    return numbers * 10 < len(words)
-
-
 @role("minhash")
 @ports(lambda config: Ports(needs=(config.reader.input,), gives=("signatures",)))
 @workload(lambda config: workloads.minhash(config.reader.input, config.num_bands, config.rows_per_band))
 @Preloads(("pyarrow.parquet",))
 def run_signatures(config: SignaturesConfig, task: Task) -> None:
-    """Entry: band hashes of the shard's documents, sorted by band, hash and key."""
+    """Hash the bands of the shard's documents, and write them sorted by band and hash."""
     hasher = MinHasher(config)
-    signed = sign_pieces(task, pieces_of(task, config.reader.input), config.reader, hasher, config.priority)
+    pieces = pieces_of(task, config.reader.input)
+    signatures = sign_pieces(task, pieces, config.reader, hasher, config.priority)
     with task.output(f"signatures/{task.shard_name}.table") as output:
-        write_signatures(output, signed)
-    if not task.shard.index:
-        bands, rows = bands_and_rows(config)
-        line = [[step / 50, match_probability(step / 50, config)] for step in range(51)]
-        task.report.series(
-            "Probability that two documents become a pair",
-            x_label="Jaccard similarity",
-            y_label="probability",
-            lines={f"{bands} bands of {rows} hashes": line},
-        )
+        write_signatures(output, signatures)
+    if task.shard.index == 0:
+        _plot_match_probability(config, task)
 
 
 @role("dedup_tables")
 @ports(lambda config: Ports(needs=(config.reader.input,), takes=(INDEX,), gives=("clusters", "leaving")))
 @workload(lambda config: workloads.together(config.reader.input, config.num_bands, config.rows_per_band))
 def run_together(config: SignaturesConfig, task: Task) -> None:
-    """Entry: documents to clusters in the memory of a gang; an old index implies ``numbers_alike``."""
-    hasher, alike = MinHasher(config), MinHasher(replace(config, numbers_alike=True))
-    if task.inputs(INDEX) and all(settings_of(piece) == alike.settings for piece in task.inputs(INDEX)):
-        hasher = alike
+    """Find the clusters of near-duplicates in the memory of a gang.
+
+    The output ``clusters`` lists their members, and ``leaving`` the documents to drop.
+    """
+    hasher = MinHasher(config)
+    # Hashes are comparable only under equal settings, so follow an index that was built with `numbers_alike`.
+    alike_hasher = MinHasher(replace(config, numbers_alike=True))
+    index_files = task.inputs(INDEX)
+    if index_files and all(settings_of(file) == alike_hasher.settings for file in index_files):
+        hasher = alike_hasher
     cluster_in_gang(task, config.reader, hasher, config.priority)
 
 
-def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
-    """Odd multipliers and offsets of ``h(x) = (a x + b) mod 2 ** 64``, from the seed by SplitMix64.
+class MinHasher:
+    """Computes the band hashes of documents. It implements the protocol ``signing.Hasher``.
 
-    Steele et al. 2014, "Fast splittable pseudorandom number generators", OOPSLA.
+    ``sign_pieces`` has an output table with a row for each document and a column for each band. It calls
+    ``hash_batch`` first, and then ``hash`` for each document that this fast path has left out.
+
+    Attributes:
+        settings: a digest of the options that must be equal for two signatures to be comparable.
     """
-    state = config.seed & _MASK
-    bands, rows = bands_and_rows(config)
+
+    has_checks = False  # a hash has 64 bits, without a second half to check for collisions
+    unhashed = "too_short"  # the name of the counter of documents without a signature
+
+    def __init__(self, config: SignaturesConfig) -> None:
+        self._config = config
+        self.num_bands, rows_per_band = bands_and_rows(config)
+        self._functions = hash_functions(config)
+        self._function_table = np.array(self._functions)
+        labels = []  # stored digests depend on these exact words
+        if not config.numbers_alike:
+            labels.append("numbers of tables")
+        if config.skip_licence_headers:
+            labels.append("no licence headers")
+        self.settings = settings_digest(
+            "minhash", config.ngram_words, self.num_bands, rows_per_band, config.seed, *labels
+        )
+
+    def hash(self, document: Document, text_hash: tuple[int, int], row: Rows) -> bool:
+        """Write a document's band hashes into its row of the output table; return False if its text is blank.
+
+        ``text_hash`` is part of the protocol, and only exact deduplication uses it.
+        """
+        words = self._hash_words(document)
+        if len(words) == 0:
+            return False
+        n = min(self._config.ngram_words, len(words))  # a shorter text is a single n-gram
+        multipliers, offsets = self._functions
+        minima = signature(words, n, multipliers, offsets)
+        row[:] = band_hashes(minima, self.num_bands)
+        return True
+
+    def _hash_words(self, document: Document) -> Hashes:
+        """Return the hash of each normalised word of a document.
+
+        In prose all numbers get the same hash, so that a changed date hides no duplicate. Very short texts
+        and tables may differ in nothing but their numbers, so there the numbers are distinguished.
+        """
+        if self._config.skip_licence_headers:
+            text = strip_licence_header(document.text)
+            document = Document(id=document.id, text=text, metadata=document.metadata)
+        words = compared_words(document, numbers=False)
+        has_whole_ngram = len(words) >= self._config.ngram_words
+        if has_whole_ngram and (self._config.numbers_alike or _is_prose(words)):
+            return words
+        return compared_words(document, numbers=True)
+
+    def hash_batch(
+        self, documents: Sequence[Document], texts: Sequence[bytes], out: Rows
+    ) -> NDArray[np.bool_]:
+        """Do what ``hash`` does for all ordinary prose in one kernel call; return which documents are done.
+
+        ``texts`` has the documents' texts in UTF-8, and ``out`` is their part of the output table.
+        """
+        if self._config.skip_licence_headers:
+            return np.zeros(len(documents), np.bool_)
+        data = np.frombuffer(b"".join(texts), np.uint8)
+        ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
+        n = self._config.ngram_words
+        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, n, self._function_table, out)
+        for index, document in enumerate(documents):
+            if "language" in document.metadata and lexicon_of(document).segment is not None:
+                is_hashed[index] = False  # its language needs a word segmenter, which the kernel lacks
+        return is_hashed
+
+
+def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
+    """Return the odd multipliers a and the offsets b of the functions ``h(x) = (a x + b) mod 2 ** 64``.
+
+    They are drawn from the seed by SplitMix64: Steele et al. 2014, "Fast splittable pseudorandom number
+    generators", OOPSLA.
+    """
+    state = config.seed & _UINT64_MASK
+    num_bands, rows_per_band = bands_and_rows(config)
     values: list[int] = []
-    for _ in range(2 * bands * rows):
-        state = (state + 0x9E3779B97F4A7C15) & _MASK
-        mixed = ((state ^ (state >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
-        mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _MASK
+    for _ in range(2 * num_bands * rows_per_band):
+        state = (state + 0x9E3779B97F4A7C15) & _UINT64_MASK
+        mixed = ((state ^ (state >> 30)) * 0xBF58476D1CE4E5B9) & _UINT64_MASK
+        mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _UINT64_MASK
         values.append(mixed ^ (mixed >> 31))
     table = np.array(values, np.uint64).reshape(2, -1)
-    return table[0] | np.uint64(1), table[1]
+    odd_multipliers = table[0] | np.uint64(1)
+    return odd_multipliers, table[1]
+
+
+@compiled
+def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
+    """Return the smallest n-gram hash under each hash function. ``words`` has at least n word hashes."""
+    minima = np.full(len(multipliers), np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
+    num_ngrams = len(words) - n + 1
+    buffer = np.empty(min(num_ngrams, _NGRAMS_PER_PASS), np.uint64)
+    for first in range(0, num_ngrams, _NGRAMS_PER_PASS):
+        ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
+        ngram_hashes(words, n, first, ngrams)
+        lower_minima(minima, ngrams, multipliers, offsets)
+    return minima
 
 
 @compiled_lean
 def ngram_hashes(words: Hashes, n: int, first: int, values: Hashes) -> None:
-    """Fill ``values`` with the hashes of consecutive word n-grams, starting at word ``first``."""
+    """Fill ``values`` with the hashes of consecutive word n-grams, starting at word ``first``.
+
+    A hash starts as n, and takes in each word by an xor, a multiplication by a large odd constant and an
+    xorshift. A last round spreads the bits evenly.
+    """
     for index in range(len(values)):
         values[index] = n
     for offset in range(n):  # the inner loop goes over the n-grams, so that it is vectorised
@@ -293,27 +282,87 @@ def lower_minima(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: H
 
 
 @compiled
-def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
-    """Smallest n-gram hash under each of the ``hash_functions``; ``words`` has at least n word hashes."""
-    minima = np.full(len(multipliers), np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
-    total = len(words) - n + 1
-    values = np.empty(min(total, _BLOCK), np.uint64)
-    for first in range(0, total, _BLOCK):
-        block = values[: min(_BLOCK, total - first)]
-        ngram_hashes(words, n, first, block)
-        lower_minima(minima, block, multipliers, offsets)
-    return minima
-
-
-@compiled
 def band_hashes(minima: Hashes, num_bands: int) -> Hashes:
-    """One hash per band of a signature."""
-    rows = len(minima) // num_bands
+    """Return one hash for each band of a signature, mixed as in ``ngram_hashes``."""
+    rows_per_band = len(minima) // num_bands
     hashes = np.empty(num_bands, np.uint64)
     for band in range(num_bands):
         value = np.uint64(0x243F6A8885A308D3)
-        for index in range(band * rows, (band + 1) * rows):
+        for index in range(band * rows_per_band, (band + 1) * rows_per_band):
             value = (value ^ minima[index]) * np.uint64(0x9FB21C651E98DF25)
             value ^= value >> np.uint64(32)
         hashes[band] = value
     return hashes
+
+
+@compiled_lean
+def _is_prose(words: Hashes) -> bool:
+    """Whether fewer than one word in ten is a number."""
+    num_numbers = 0
+    for word in words:
+        if word == NUMBER:
+            num_numbers += 1
+    return num_numbers * 10 < len(words)
+
+
+@compiled
+def _hash_prose(
+    data: Bytes, ends: NDArray[np.int64], folding: Ints, blanks: Bytes, n: int, functions: Rows, out: Rows
+) -> NDArray[np.bool_]:
+    """Write the band hashes of those texts that are ordinary prose, and return a mask of these texts.
+
+    Args:
+        data: all texts in UTF-8, one after the other.
+        ends: the offset in ``data`` at which each text ends.
+        folding: a lookup table that normalises characters, for example to lower case.
+        blanks: a lookup table of the bytes that can begin whitespace.
+        n: the words of an n-gram.
+        functions: the multipliers and the offsets of ``hash_functions``, [2, functions].
+        out: gets the band hashes, [texts, bands].
+    """
+    is_hashed = np.zeros(len(ends), np.bool_)
+    start = 0
+    for index in range(len(ends)):
+        text = data[start : ends[index]]
+        start = ends[index]
+        if num_unspaced(text):  # it has characters of a script without spaces, such as Chinese
+            continue
+        words, could_normalise = normals_of(text, folding, blanks)
+        if could_normalise and len(words) >= n and _is_prose(words):
+            minima = signature(words, n, functions[0], functions[1])
+            copy_into(out[index], band_hashes(minima, out.shape[1]))
+            is_hashed[index] = True
+    return is_hashed
+
+
+def bands_and_rows(config: SignaturesConfig) -> tuple[int, int]:
+    """Return ``num_bands`` and ``rows_per_band``: as given, or the best ones for the config's threshold.
+
+    The best ones minimise the weighted areas of false positives and false negatives under the curve of
+    ``match_probability``; datasketch finds them.
+    """
+    if not config.threshold:
+        return config.num_bands, config.rows_per_band
+    datasketch = optional("datasketch", "the choice of bands and rows for a threshold")
+    weights = (config.false_positive_weight, 1 - config.false_positive_weight)
+    num_hashes = config.num_bands * config.rows_per_band
+    lsh = datasketch.MinHashLSH(threshold=config.threshold, num_perm=num_hashes, weights=weights)
+    return int(lsh.b), int(lsh.r)
+
+
+def match_probability(jaccard: float, config: SignaturesConfig) -> float:
+    """Probability that two documents of a Jaccard similarity become a pair."""
+    num_bands, rows_per_band = bands_and_rows(config)
+    return float(1 - (1 - jaccard**rows_per_band) ** num_bands)
+
+
+def _plot_match_probability(config: SignaturesConfig, task: Task) -> None:
+    num_bands, rows_per_band = bands_and_rows(config)
+    similarities = [step / 50 for step in range(51)]
+    line = [[jaccard, match_probability(jaccard, config)] for jaccard in similarities]
+    task.report.series(
+        "Probability that two documents become a pair",
+        x_label="Jaccard similarity",
+        y_label="probability",
+        lines={f"{num_bands} bands of {rows_per_band} hashes": line},
+    )

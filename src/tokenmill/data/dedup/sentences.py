@@ -19,7 +19,8 @@ import numpy as np
 
 from tokenmill.config import values
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import excerpt, run_blocks
+from tokenmill.data.block_report import excerpt
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import NUMBERS, PLAIN, compared_words, num_words, sentences_of
 from tokenmill.data.dedup.sentence_ends import Places

@@ -25,7 +25,8 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import excerpt, run_blocks
+from tokenmill.data.block_report import excerpt
+from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import PLAIN, num_words
 from tokenmill.data.dedup.suffixes import (

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import excerpt
+from tokenmill.data.block_report import excerpt
 from tokenmill.data.document import Document, batched
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.topic_jobs import topics_of

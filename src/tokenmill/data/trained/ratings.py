@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from tokenmill import storage
 from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import excerpt
+from tokenmill.data.block_report import excerpt
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.data.selection.prompts import cut

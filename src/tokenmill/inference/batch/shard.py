@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field, replace
 
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.block_runner import Samples
+from tokenmill.data.block_report import Samples
 from tokenmill.data.document import Document
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.data.writers import PortWriter

@@ -1,0 +1,94 @@
+"""The counters, charts and example documents that show what the blocks of a job have done."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from tokenmill.data.batches import Batch
+from tokenmill.data.document import Document
+from tokenmill.data.filters.base import Block
+from tokenmill.data.readers import Account
+from tokenmill.data.removal_rules.rules import Rules
+from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.telemetry import Counters
+
+__all__: list[str] = []
+
+_MAX_KEPT = 4
+_MAX_REJECTS = 24
+_MAX_PER_REASON = 2
+_EXCERPT = 700
+
+
+@dataclass(kw_only=True)
+class Samples:
+    """Example documents for the report."""
+
+    kept: list[dict[str, str]] = field(default_factory=list)
+    """Documents that reached the end."""
+    rejected: list[dict[str, str]] = field(default_factory=list)
+    """Documents dropped on the way, a few per reason."""
+    reasons: dict[str, int] = field(default_factory=dict)
+    """Samples per reason."""
+    removals: Rules | None = None
+    """The run's removal rules. A document that they match is never shown."""
+
+    def _may_show(self, document: Document) -> bool:
+        return self.removals is None or not self.removals.match(document)
+
+    def keep_batch(self, batch: Batch) -> None:
+        """Add kept documents to the examples, until there are enough."""
+        if len(self.kept) < _MAX_KEPT:
+            for document in batch:
+                self.keep(document)
+
+    def keep(self, document: Document) -> None:
+        """Add a kept document to the examples, unless there are enough."""
+        if len(self.kept) < _MAX_KEPT and self._may_show(document):
+            self.kept.append(excerpt(document, ""))
+
+    def reject(self, document: Document, block: str, reason: str) -> None:
+        """Add a dropped document to the examples, unless there are enough in all or for its reason."""
+        note = f"{block}: {reason}"
+        has_room = len(self.rejected) < _MAX_REJECTS and self.reasons.get(note, 0) < _MAX_PER_REASON
+        if has_room and self._may_show(document):
+            self.reasons[note] = self.reasons.get(note, 0) + 1
+            self.rejected.append(excerpt(document, note))
+
+
+def excerpt(document: Document, note: str) -> dict[str, str]:
+    """The start of a document as an item of a report."""
+    text = document.text
+    shown = text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]} … ({len(text):,} characters)"
+    item = {"title": document.url or document.id, "text": shown, "note": note}
+    # Half a surrogate pair, which a block may have left, cannot be stored.
+    return {key: str(value).encode(errors="replace").decode() for key, value in item.items()}
+
+
+def count_content_kinds(document: Document, outcome: str, counters: Counters) -> None:
+    """Count a document under its kinds of content, such as code or tables, if a block has noted them."""
+    kinds = document.metadata.get(KINDS_KEY)
+    if not isinstance(kinds, list):
+        return
+    for kind in kinds:
+        if kind in CONTENT_KINDS:
+            counters.add(f"content/{kind}/{outcome}", 1)
+
+
+def report_blocks(task: Task, account: Account, blocks: Sequence[Block], samples: Samples) -> None:
+    """Write each block's counters, and add the charts and the example documents to the job's report."""
+    for block in blocks:
+        block.tally.write(task.counters, block.name)
+    funnel = [("read", account.documents)] + [(block.name, block.tally.documents_out) for block in blocks]
+    task.report.bars("Documents after each block", unit="documents", rows=funnel)
+    drops = [
+        (f"{block.name}: {reason}", count)
+        for block in blocks
+        for reason, count in sorted(block.tally.dropped.items(), key=lambda item: (-item[1], item[0]))
+    ]
+    if drops:
+        task.report.bars("Why documents were dropped", unit="documents", rows=drops, by_value=True)
+    seconds = [(block.name, round(block.tally.seconds, 3)) for block in blocks]
+    task.report.bars("CPU time in each block", unit="s", rows=seconds)
+    task.report.texts("Kept documents", items=samples.kept)
+    task.report.texts("Dropped documents", items=samples.rejected)
