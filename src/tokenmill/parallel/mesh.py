@@ -25,7 +25,7 @@ AXES = ("pp", "dp", "cp", "tp")
 class Mesh:
     """Sizes of a grid of ranks.
 
-    rank = ((pp · dp_size + dp) · cp_size + cp) · tp_size + tp
+    rank = ((pp_index · dp + dp_index) · cp + cp_index) · tp + tp_index
 
     Raises:
         ConfigError: a size is not positive, or expert parallel ranks do not divide dp × cp.
@@ -44,7 +44,7 @@ class Mesh:
 
     def __post_init__(self) -> None:
         check_range(vars(self), at_least=1)
-        if self.dp * self.cp % self.ep:
+        if (self.dp * self.cp) % self.ep != 0:
             raise ConfigError(
                 "expert parallel ranks do not divide dp × cp",
                 where="ep",
@@ -60,7 +60,7 @@ class Mesh:
             ConfigError: the other axes do not divide the world.
         """
         dp, rest = divmod(world_size, pp * cp * tp)
-        if rest or not dp:
+        if rest != 0 or dp == 0:
             raise ConfigError(
                 "the ranks do not fill the mesh",
                 expected=f"a multiple of pp · cp · tp = {pp * cp * tp} ranks",
@@ -97,11 +97,16 @@ class Mesh:
 
     def groups(self, axes: Sequence[str]) -> list[tuple[int, ...]]:
         """All groups along ``axes``, in order of their first rank."""
-        firsts = self.peers(0, [axis for axis in AXES if axis not in axes])
-        return [self.peers(first, axes) for first in firsts]
+        other_axes = [axis for axis in AXES if axis not in axes]
+        first_ranks = self.peers(0, other_axes)
+        return [self.peers(first, axes) for first in first_ranks]
 
     def expert_groups(self) -> list[tuple[int, ...]]:
-        """Return the groups of ``ep`` neighbours within dp × cp over which the experts are sharded."""
+        """Return the groups of ``ep`` neighbours within dp × cp over which the experts are sharded.
+
+        >>> Mesh(dp=4, ep=2).expert_groups()
+        [(0, 1), (2, 3)]
+        """
         return [
             group[start : start + self.ep]
             for group in self.groups(("dp", "cp"))
@@ -109,7 +114,11 @@ class Mesh:
         ]
 
     def expert_data_groups(self) -> list[tuple[int, ...]]:
-        """Groups of ranks that hold the same experts and see other data."""
+        """Return the groups of ranks that hold the same experts and see different data.
+
+        >>> Mesh(dp=4, ep=2).expert_data_groups()
+        [(0, 2), (1, 3)]
+        """
         return sorted(
             group[start :: self.ep] for group in self.groups(("dp", "cp")) for start in range(self.ep)
         )
@@ -118,8 +127,9 @@ class Mesh:
         """Return the groups for tied embeddings: both ends of each pipeline, and every other rank alone."""
         result = []
         for pipeline in self.groups(("pp",)):
-            ends = tuple(dict.fromkeys((pipeline[0], pipeline[-1])))
-            result += [ends, *((rank,) for rank in pipeline[1:-1])]
+            ends = (pipeline[0], pipeline[-1]) if self.pp > 1 else pipeline
+            result.append(ends)
+            result.extend((rank,) for rank in pipeline[1:-1])
         return sorted(result)
 
     def _size(self, axis: str) -> int:

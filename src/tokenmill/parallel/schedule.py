@@ -5,10 +5,15 @@
             validate: complete, in order, no deadlock, pairs of ranks agree on the order of what they send
             simulate: duration, idle fraction, peak activations
 
-A rank holds v chunks of layers. Chunk c of rank r is stage c · p + r of the whole model, so a microbatch goes
-round the ranks v times. A step is the forward (F) or backward (B) pass of one microbatch through one chunk.
+Each of p ranks holds v chunks of layers. Chunk c of rank r is stage c · p + r of the whole model, so each of
+the m microbatches goes round the ranks v times. A step is the forward (F) or backward (B) pass of one
+microbatch through one chunk, and a plan is the steps of one rank.
+
 Backward passes of a chunk go through the microbatches in ascending order in every schedule: gradients are
 added up in the same order, so they are bit-identical.
+
+Steps pass their results on as messages. A channel is the messages of one kind from one rank to another, and a
+lane is a set of channels that can share an NCCL communicator.
 
 Papers: AFAB is GPipe's schedule (arXiv:1811.06965); 1F1B is PipeDream-Flush (arXiv:2006.09503, section 3.2);
 interleaved (arXiv:2104.04473, section 2.2); breadth-first (arXiv:2211.05953, section 4).
@@ -78,12 +83,15 @@ class StageMessage(NamedTuple):
 
     @property
     def lane(self) -> tuple[str, int]:
-        """Messages that may share a connection: on one lane a rank only sends or only receives.
+        """The lane of the message's channel, chosen so that on one lane a rank only sends or only receives.
 
-        Lanes 0 and 1 alternate along the pipeline, lane 2 joins its ends.
+        Even ranks send on lane 0 and odd ranks on lane 1. Lane 2 joins the two ends of the pipeline.
         """
-        is_ahead = self.receiver > self.sender
-        return self.kind, self.sender % 2 if is_ahead == (self.kind == FORWARD) else 2
+        goes_to_later_rank = self.receiver > self.sender
+        wraps_around = not goes_to_later_rank if self.kind == FORWARD else goes_to_later_rank
+        if wraps_around:
+            return self.kind, 2
+        return self.kind, self.sender % 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,8 +135,8 @@ class PipelineSchedule:
 
     def tag(self, message: StageMessage) -> int:
         """A tag that is unique within the optimizer step."""
-        row = self.num_stages * (message.kind == BACKWARD) + message.stage
-        return row * self.num_microbatches + message.microbatch
+        first_tag = self.num_stages * self.num_microbatches if message.kind == BACKWARD else 0
+        return first_tag + message.stage * self.num_microbatches + message.microbatch
 
     def text(self) -> str:
         """The schedule as text, which ``parse`` reads.
@@ -141,29 +149,6 @@ class PipelineSchedule:
         head = f"{self.name} p={self.num_ranks} m={self.num_microbatches} v={self.num_chunks}"
         rows = [f"{rank}: {' '.join(map(str, plan))}" for rank, plan in enumerate(self.plans)]
         return "\n".join([head, *rows])
-
-
-def parse(text: str) -> PipelineSchedule:
-    """Parse ``PipelineSchedule.text`` without validating it; raises FormatError if it is malformed."""
-    head, *rows = text.strip().splitlines() or [""]
-    sizes = re.fullmatch(r"(\S+) p=(\d+) m=(\d+) v=(\d+)", head.strip())
-    if sizes is None:
-        raise FormatError("not a schedule", where="line 1", expected="NAME p=2 m=4 v=1", got=repr(head))
-    plans = tuple(_parse_plan(rank, row) for rank, row in enumerate(rows))
-    return _schedule(sizes[1], (int(sizes[2]), int(sizes[3]), int(sizes[4])), plans)
-
-
-def _parse_plan(rank: int, row: str) -> tuple[Step, ...]:
-    label, _, words = row.partition(":")
-    steps = []
-    for word in words.split():
-        match = re.fullmatch(r"([FB])(\d+)\.(\d+)", word)
-        if match is None:
-            raise FormatError("not a step", where=f"rank {rank}", expected="F0.3 or B0.3", got=word)
-        steps.append(Step(match[1], int(match[2]), int(match[3])))
-    if label.strip() != str(rank):
-        raise FormatError("not the plan of a rank", where=f"line {rank + 2}", expected=f"{rank}:", got=label)
-    return tuple(steps)
 
 
 def all_forward_all_backward(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> PipelineSchedule:
@@ -205,9 +190,11 @@ def interleaved(num_ranks: int, num_microbatches: int, num_chunks: int) -> Pipel
         )
     plans = []
     for rank in range(num_ranks):
-        ahead = num_ranks - rank - 1
-        # Round the ring and back: with several chunks a gradient needs twice as long as with one.
-        warm_up = ahead if num_chunks == 1 else 2 * ahead + (num_chunks - 1) * num_ranks
+        num_later_ranks = num_ranks - rank - 1
+        warm_up = num_later_ranks
+        if num_chunks > 1:
+            # The first microbatch goes round all ranks v - 1 times, then on to the last rank and back.
+            warm_up = (num_chunks - 1) * num_ranks + 2 * num_later_ranks
         order = _forward_order(num_ranks, num_microbatches, num_chunks)
         plans.append(_alternate(order, warm_up, num_chunks))
     return _schedule("interleaved", (num_ranks, num_microbatches, num_chunks), plans)
@@ -218,7 +205,8 @@ def breadth_first(num_ranks: int, num_microbatches: int, num_chunks: int = 1) ->
 
     Their data parallel reduction then overlaps with the backward passes of the other chunks.
     """
-    chunks, microbatches = range(num_chunks), range(num_microbatches)
+    chunks = range(num_chunks)
+    microbatches = range(num_microbatches)
     plan = [Step(FORWARD, chunk, index) for chunk in chunks for index in microbatches]
     plan += [Step(BACKWARD, chunk, index) for chunk in reversed(chunks) for index in microbatches]
     return _schedule("breadth-first", (num_ranks, num_microbatches, num_chunks), [plan] * num_ranks)
@@ -333,16 +321,16 @@ def _validate_plan(schedule: PipelineSchedule, rank: int, plan: Sequence[Step]) 
         for index in range(schedule.num_microbatches)
     }
     done: set[Step] = set()
-    last: dict[int, int] = defaultdict(lambda: -1)
+    last_backward: dict[int, int] = defaultdict(lambda: -1)
     for step in plan:
         if step not in remaining:
             raise _invalid(schedule, "a step comes twice or does not belong to it", f"rank {rank}, {step}")
         if step.kind == BACKWARD and step._replace(kind=FORWARD) not in done:
             raise _invalid(schedule, "a backward pass comes before its forward pass", f"rank {rank}, {step}")
-        if step.kind == BACKWARD and step.microbatch < last[step.chunk]:
+        if step.kind == BACKWARD and step.microbatch < last_backward[step.chunk]:
             raise _invalid(schedule, "backward passes of a chunk do not ascend", f"rank {rank}, {step}")
         if step.kind == BACKWARD:
-            last[step.chunk] = step.microbatch
+            last_backward[step.chunk] = step.microbatch
         remaining.remove(step)
         done.add(step)
     if remaining:
@@ -437,19 +425,23 @@ def simulate(
 
     def advance(rank: int) -> int:
         """Run a rank until it blocks; return the number of steps it ran."""
-        times, before = ends[rank], len(ends[rank])
-        for step in schedule.plans[rank][before:]:
-            incoming = schedule.incoming(rank, step)
-            if incoming and incoming not in arrivals:
-                break
-            start = max(times[-1] if times else 0, arrivals[incoming] if incoming else 0)
-            times.append(start + duration(rank, step))
+        num_done = len(ends[rank])
+        now = ends[rank][-1] if num_done else 0
+        for step in schedule.plans[rank][num_done:]:
+            if incoming := schedule.incoming(rank, step):
+                if incoming not in arrivals:
+                    break
+                now = max(now, arrivals[incoming])
+            now += duration(rank, step)
+            ends[rank].append(now)
             if outgoing := schedule.outgoing(rank, step):
-                arrivals[outgoing] = times[-1] + transfer * (outgoing.receiver != rank)
-        return len(times) - before
+                arrivals[outgoing] = now if outgoing.receiver == rank else now + transfer
+        return len(ends[rank]) - num_done
 
-    while sum(advance(rank) for rank in range(schedule.num_ranks)):
-        pass
+    while True:
+        num_steps_run = sum(advance(rank) for rank in range(schedule.num_ranks))
+        if num_steps_run == 0:  # every rank is done or blocked
+            break
     for rank, plan in enumerate(schedule.plans):
         if len(ends[rank]) < len(plan):
             raise _invalid(schedule, "deadlock", f"rank {rank} waits for ever before {plan[len(ends[rank])]}")
@@ -462,14 +454,16 @@ def simulate(
 
 
 def _peak(plan: Sequence[Step]) -> int:
+    """Return the most forward passes that wait for their backward pass at one time."""
     return max(itertools.accumulate((1 if step.kind == FORWARD else -1 for step in plan), initial=0))
 
 
 def _backward_left(schedule: PipelineSchedule, plan: Sequence[Step]) -> float:
     backward = [step for step in plan if step.kind == BACKWARD]
-    last = schedule.num_microbatches - 1
-    first = next((index for index, step in enumerate(backward) if step.microbatch == last), None)
-    return 0.0 if first is None else 1 - (first + 1) / len(backward)
+    for num_done, step in enumerate(backward, start=1):
+        if step.microbatch == schedule.num_microbatches - 1:  # this completes the gradients of a chunk
+            return 1 - num_done / len(backward)
+    return 0.0
 
 
 def ideal_bubble(num_ranks: int, num_microbatches: int, num_chunks: int = 1) -> float:
@@ -514,10 +508,9 @@ def split_layers(
     costs = [1.0] * num_stages
     costs[0] += embedding_cost
     costs[-1] += head_cost
+    middle = (num_stages - 1) / 2
     for _ in range(num_layers - num_stages):
-        chosen = min(
-            range(num_stages), key=lambda stage: (costs[stage], abs(2 * stage - num_stages + 1), stage)
-        )
+        chosen = min(range(num_stages), key=lambda stage: (costs[stage], abs(stage - middle)))
         sizes[chosen] += 1
         costs[chosen] += 1.0
     return list(itertools.pairwise(itertools.accumulate(sizes, initial=0)))
@@ -542,3 +535,26 @@ def stages_of(rank: int, num_ranks: int, num_chunks: int) -> list[int]:
     [1, 5]
     """
     return [chunk * num_ranks + rank for chunk in range(num_chunks)]
+
+
+def parse(text: str) -> PipelineSchedule:
+    """Parse ``PipelineSchedule.text`` without validating it; raises FormatError if it is malformed."""
+    head, *rows = text.strip().splitlines() or [""]
+    sizes = re.fullmatch(r"(\S+) p=(\d+) m=(\d+) v=(\d+)", head.strip())
+    if sizes is None:
+        raise FormatError("not a schedule", where="line 1", expected="NAME p=2 m=4 v=1", got=repr(head))
+    plans = tuple(_parse_plan(rank, row) for rank, row in enumerate(rows))
+    return _schedule(sizes[1], (int(sizes[2]), int(sizes[3]), int(sizes[4])), plans)
+
+
+def _parse_plan(rank: int, row: str) -> tuple[Step, ...]:
+    label, _, words = row.partition(":")
+    steps = []
+    for word in words.split():
+        match = re.fullmatch(r"([FB])(\d+)\.(\d+)", word)
+        if match is None:
+            raise FormatError("not a step", where=f"rank {rank}", expected="F0.3 or B0.3", got=word)
+        steps.append(Step(match[1], int(match[2]), int(match[3])))
+    if label.strip() != str(rank):
+        raise FormatError("not the plan of a rank", where=f"line {rank + 2}", expected=f"{rank}:", got=label)
+    return tuple(steps)
