@@ -1,15 +1,20 @@
-"""The history of a training: its checkpoints and the changes of its options, through all its job folders.
+"""The history of a training run: its checkpoints and the changes of its options, across its job folders.
 
-    jobs/train-1a…   steps 1 ──── 20 ──── 50          50 is of another branch now
+A job's folder depends on its options, so a run that resumes with a changed option gets a new folder. Here a
+user has trained for 50 steps, and then typed ``tokenmill resume --from-step 20 --lr 1e-4``:
+
+    jobs/train-1a…   steps 1 ──── 20 ──── 50
                                    ╲
-    jobs/train-6f…                  21 ──── 80        resume --from-step 20 --lr 1e-4
+    jobs/train-6f…                  21 ──── 80
 
-Each change of an option makes another job, with a folder of its own. The steps that one folder contributes
-are a ``Segment``, and each segment names the checkpoint that it starts from: in ``starts.json`` once it has
-started, and before that in its job. Every command finds a training's checkpoints through this module.
+The history of train-6f has two segments: steps 1 to 20 in the first folder, and 21 to 80 in the second. Steps
+21 to 50 of the first folder are an abandoned branch. A job records its start, which is the step and the
+checkpoint that it has taken over, in ``starts.json``. Following the starts backwards gives the history.
 
-A stage is an earlier training job that this one continues. A checkpoint has a state if it holds the optimizer
-and the data position as well as the weights.
+A history can also reach into a different job, as when a job ``anneal`` continues a job ``train``. The
+history's own folders are those with the same job name and run folder as its last one.
+
+Every command finds checkpoints through ``TrainingHistory``.
 """
 
 import itertools
@@ -30,10 +35,10 @@ from tokenmill.checkpoint.index import (
     step_folder,
 )
 from tokenmill.config.differences import find_differences
-from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.events import read_events
-from tokenmill.run_folder.files.paths import has_manifest, is_job, locate_branch_point
+from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.holds import BEFORE_DECAY, read_holds
+from tokenmill.run_folder.inferred_starts import infer_start
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.jobs.sources import Source
@@ -44,13 +49,17 @@ from tokenmill.run_folder.starts import TrainingStart, read_starts
 
 __all__: list[str] = []
 
+# A job saves its checkpoints in its folder `progress`. A fine-tuning also saves models without an optimizer
+# state, in these subfolders: one model every `keep_checkpoints_every_steps`, and the final model.
 KEPT_FOLDER = "kept"
-"""The folder in ``progress`` with the whole models of a fine-tuning's ``keep_checkpoints_every_steps``."""
 RESULT_FOLDER = "result"
-NOT_SET = "not set"
+
+# Reasons to keep a checkpoint forever. BEFORE_DECAY marks the last one before the learning rate decays.
 PERIODIC = "periodic"
 LAST_STEP = "last step"
-_FROM_SCRATCH = TrainingStart(step=0, checkpoint="", config={}, counters={}, time=0.0)
+
+NOT_SET = "not set"
+"""Shown as the value of an option that only the other of two compared jobs has."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,14 +98,14 @@ class OptionChange:
     step: int
     """The last step with the old value."""
     key: str
-    """Dotted, below the job's ``config``; or ``resources.tasks``, or ``inputs.NAME``."""
+    """A path in the job's config, such as ``schedule.shape``; or ``resources.tasks``, or ``inputs.NAME``."""
     old: Any
     new: Any
 
 
 @dataclass(frozen=True, kw_only=True)
 class Segment:
-    """The steps after a start, up to ``last_step``, that a training makes in one job folder.
+    """The consecutive steps that one job folder contributes to a history.
 
     A segment is empty if the folder has only saved the step that it has started from.
     """
@@ -104,6 +113,7 @@ class Segment:
     folder: JobFolder
     start: TrainingStart
     last_step: float
+    """The step from which the next segment starts; infinity in the newest segment."""
 
 
 class TrainingHistory:
@@ -114,52 +124,52 @@ class TrainingHistory:
 
     @cached_property
     def segments(self) -> list[Segment]:
-        """The segments whose folders still exist, oldest first, including earlier stages and other runs."""
+        """The segments whose folders still exist, oldest first, including those of different jobs."""
         segments: list[Segment] = []
-        # Walk backwards: each segment ends at the step from which the later one has started.
-        found = _find_segment(self.folder, math.inf)
-        while found is not None and found not in segments:  # empty segments could lead to each other
-            segments.insert(0, found)
-            parents = list_continued(found.folder, found.start)
-            step = found.start.step
-            found = next(filter(None, (_find_segment(parent, step) for parent in parents)), None)
+        segment = _find_segment(self.folder, last_step=math.inf)
+        while segment is not None and segment not in segments:  # empty segments could form a cycle
+            segments.insert(0, segment)
+            segment = _find_previous_segment(segment)
         return segments
 
     def is_own(self, folder: JobFolder) -> bool:
-        """Return whether a folder is one of this job in this run, and not of a stage before it."""
+        """Return whether a folder has the same job name and run folder as the history's last one."""
         return (folder.run_url, folder.job.name) == (self.folder.run_url, self.folder.job.name)
 
     @cached_property
     def checkpoints(self) -> list[SavedStep]:
-        """The checkpoints of all segments, by step. A fine-tuning may have a model and a state of each."""
+        """The checkpoints of all segments, by step. A step may have one with a state and one without."""
         found: dict[tuple[int, bool], SavedStep] = {}
         for segment in self.segments:
             for saved in list_saved_steps(segment.folder):
+                if not segment.start.step <= saved.step <= segment.last_step:
+                    continue
+                # Two segments may both have saved the step at which they meet. The later copy wins, unless
+                # only the earlier one is permanent.
                 key = (saved.step, saved.has_state)
-                # A branch may save the step that it starts from again, and does not keep that copy.
-                is_copy = key in found and found[key].is_permanent and not saved.is_permanent
-                if segment.start.step <= saved.step <= segment.last_step and not is_copy:
-                    found[key] = saved
+                if key in found and found[key].is_permanent and not saved.is_permanent:
+                    continue
+                found[key] = saved
         return [found[key] for key in sorted(found)]
 
     @property
     def own_checkpoints(self) -> list[SavedStep]:
-        """The checkpoints that this job has written in this run, without those of earlier stages."""
+        """The checkpoints in the history's own folders."""
         return [saved for saved in self.checkpoints if self.is_own(saved.folder)]
 
     @property
     def newest(self) -> SavedStep | None:
-        """The job's newest checkpoint with a state."""
+        """The newest of ``own_checkpoints`` from which the training can continue."""
         return next((saved for saved in reversed(self.own_checkpoints) if saved.has_state), None)
 
     @cached_property
     def other_checkpoints(self) -> list[SavedStep]:
         """The job's checkpoints outside this history: of other branches, or restarts with other options."""
-        on_the_way = {saved.url for saved in self.checkpoints}
+        in_history = {saved.url for saved in self.checkpoints}
         found: list[SavedStep] = []
         for folder in (self.folder, *list_sibling_folders(self.folder.url)):
             with skip_if_damaged(folder.url):
-                found += [saved for saved in list_saved_steps(folder) if saved.url not in on_the_way]
+                found += [saved for saved in list_saved_steps(folder) if saved.url not in in_history]
         return found
 
     @cached_property
@@ -175,6 +185,105 @@ class TrainingHistory:
         return changes
 
 
+def _find_previous_segment(segment: Segment) -> Segment | None:
+    """Return the segment that ends where this one starts; None at the beginning of the history."""
+    for earlier_folder in list_continued(segment.folder, segment.start):
+        previous = _find_segment(earlier_folder, last_step=segment.start.step)
+        if previous is not None:
+            return previous
+    return None
+
+
+def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
+    """Return the segment of a job folder that leads up to a step; None if there is none."""
+    if not is_job(folder.url):
+        return None
+    start = _find_recorded_start(folder, last_step)
+    if start is None:  # for example, the job is still queued, or an earlier release has run it
+        start = infer_start(folder)
+    if start is None or start.step > last_step:
+        return None
+    return Segment(folder=folder, start=start, last_step=last_step)
+
+
+def _find_recorded_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
+    """Return the folder's latest start before a step, ignoring those that a rollback has undone.
+
+    A folder has several starts if the run has left it and come back, say from 8 ranks to 4 and back to 8.
+    """
+    recorded = read_starts(folder.url)
+    starts = [start for start in recorded if start.step < last_step]
+    if not starts:  # the segment may be empty
+        starts = [start for start in recorded if start.step == last_step]
+    if not starts:
+        return None
+    first_start, *later_starts = starts
+    for start in reversed(later_starts):
+        if not is_undone(folder, start):
+            return start
+    return first_start
+
+
+def is_undone(folder: JobFolder, start: TrainingStart) -> bool:
+    """Return whether a loss spike has rolled the job back to a checkpoint from before this start."""
+    events = read_events(folder.run_url, on_error=lambda text: None)  # skips damaged events
+    for event in events.values():
+        if event.kind == "loss_spike" and event.time > start.time:
+            folder_name = event.key.partition("/")[0]  # the key is FOLDER/SAMPLE
+            # `back_to` is the restored step, or 0 if there was no checkpoint to return to.
+            if folder_name == folder.folder_name and 0 < event.details["back_to"] < start.step:
+                return True
+    return False
+
+
+def list_saved_steps(folder: JobFolder) -> list[SavedStep]:
+    """Return the checkpoints in one job folder, by step."""
+    kind = folder.job.kind
+    training_options = kind.select_options(folder.job.config)
+    keep_every = training_options.get("keep_checkpoints_every_steps") or 0
+    if kind.is_tuning:  # a fine-tuning's periodic checkpoints are models alone, which are far smaller
+        found = [*_list_resumable(folder, keep_every=0), *_list_tuned_models(folder, keep_every)]
+    else:
+        found = _list_resumable(folder, keep_every)
+    return sorted(found, key=lambda saved: (saved.step, saved.has_state))
+
+
+def _list_resumable(folder: JobFolder, keep_every: int) -> list[SavedStep]:
+    """Return the checkpoints that have an optimizer state."""
+    root = folder.at("progress")
+    steps = list_steps(root)
+    recorded_reasons = read_holds(root) if steps else {}  # for example, another job is reading the checkpoint
+    found = []
+    for step in steps:
+        if keep_every and step % keep_every == 0:
+            kept_as = PERIODIC
+        elif keep_every and step == steps[-1] and has_manifest(folder.url):  # the job is complete
+            kept_as = LAST_STEP
+        else:
+            kept_as = recorded_reasons.get(step, "")
+        found.append(SavedStep(step=step, url=step_folder(root, step), folder=folder, kept_as=kept_as))
+    return found
+
+
+def _list_tuned_models(folder: JobFolder, keep_every: int) -> Iterable[SavedStep]:
+    """Return the models that a fine-tuning has kept, and its result. They have no optimizer state."""
+    root = folder.at("progress", KEPT_FOLDER)
+    models = {}
+    for step in list_steps(root):
+        kept_as = PERIODIC if keep_every and step % keep_every == 0 else LAST_STEP
+        url = step_folder(root, step)
+        models[step] = SavedStep(step=step, url=url, folder=folder, has_state=False, kept_as=kept_as)
+
+    # The result is the model of the last step, unless the job has recorded that it chose another.
+    manifest = folder.manifest() or {}
+    counters = manifest.get("counters", {})
+    result_step = int(counters.get("result_step", counters.get("train_steps", 0)))
+    result_url = folder.at("progress", RESULT_FOLDER)
+    if result_step and result_step not in models and has_index(result_url):
+        models[result_step] = SavedStep(step=result_step, url=result_url, folder=folder, has_state=False)
+    return models.values()
+
+
 def compare_options(earlier: Job, later: Job) -> dict[str, tuple[Any, Any]]:
     """Return the two values of each option in which two jobs differ, the number of ranks included."""
     differences = find_differences(earlier.config, later.config, missing=NOT_SET)
@@ -184,108 +293,8 @@ def compare_options(earlier: Job, later: Job) -> dict[str, tuple[Any, Any]]:
 def compare_inputs(earlier: Mapping[str, Source], later: Mapping[str, Source]) -> dict[str, tuple[Any, Any]]:
     """Return the old and the new URLs of each input in which two jobs differ."""
 
+    # RESUME_INPUT is the checkpoint that `resume` passes on, and so no change by the user.
     def describe(sources: Mapping[str, Source]) -> dict[str, str]:
         return {name: ", ".join(source.urls) for name, source in sources.items() if name != RESUME_INPUT}
 
     return find_differences(describe(earlier), describe(later), "inputs", missing=NOT_SET)
-
-
-def list_saved_steps(folder: JobFolder) -> list[SavedStep]:
-    """Return the checkpoints in one job folder, by step."""
-    root = folder.at("progress")
-    kind = folder.job.kind
-    every = kind.select_options(folder.job.config).get("keep_checkpoints_every_steps") or 0
-    steps = list_steps(root)
-    holds = read_holds(root) if steps else {}
-    found = []
-    for step in steps:
-        kept_as = holds.get(step, "")
-        # A fine-tuning keeps whole models instead, which are far smaller than the state of an optimizer.
-        if every and not kind.is_tuning and step % every == 0:
-            kept_as = PERIODIC
-        elif every and not kind.is_tuning and step == steps[-1] and has_manifest(folder.url):
-            kept_as = LAST_STEP
-        found.append(SavedStep(step=step, url=step_folder(root, step), folder=folder, kept_as=kept_as))
-    if kind.is_tuning:
-        found += _list_tuned_models(folder, every)
-    return sorted(found, key=lambda saved: (saved.step, saved.has_state))
-
-
-def _list_tuned_models(folder: JobFolder, every: int) -> Iterable[SavedStep]:
-    """Return the models that a fine-tuning has kept, and its result. None has an optimizer state."""
-    root = folder.at("progress", KEPT_FOLDER)
-    models = {}
-    for step in list_steps(root):
-        kept_as = PERIODIC if every and step % every == 0 else LAST_STEP
-        url = step_folder(root, step)
-        models[step] = SavedStep(step=step, url=url, folder=folder, has_state=False, kept_as=kept_as)
-    counters = (folder.manifest() or {}).get("counters", {})
-    result = folder.at("progress", RESULT_FOLDER)
-    step = int(counters.get("result_step", counters.get("train_steps", 0)))
-    if step and step not in models and has_index(result):
-        models[step] = SavedStep(step=step, url=result, folder=folder, has_state=False)
-    return models.values()
-
-
-def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
-    """Return the segment of a job folder that leads up to a step; None if there is none."""
-    start = _find_start(folder, last_step) if is_job(folder.url) else None
-    if start is None or start.step > last_step:
-        return None
-    return Segment(folder=folder, start=start, last_step=last_step)
-
-
-def _find_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
-    """Return the start from which a folder has come to a step; None if it has not started to train."""
-    recorded = read_starts(folder.url)
-    starts = [start for start in recorded if start.step < last_step]
-    if not starts:
-        starts = [start for start in recorded if start.step == last_step]
-    for start in reversed(starts):
-        if start is starts[0] or not is_undone(folder, start):
-            return start
-    # No recorded start fits, so derive the start from the job or from its checkpoints.
-    if name := folder.job.branched_from:
-        url = locate_branch_point(folder.run_url, name)
-        return TrainingStart(step=int(name.rpartition("@")[2]), checkpoint=url, config={}, counters={})
-    if folder.job.kind.is_tuning:  # it records a start only if that is from a checkpoint
-        return _FROM_SCRATCH
-    return _infer_start(folder)
-
-
-def is_undone(folder: JobFolder, start: TrainingStart) -> bool:
-    """Return whether a loss spike has led back to a checkpoint that the folder had before this start."""
-    events = read_events(folder.run_url, on_error=lambda text: None).values()
-    spikes = [event for event in events if event.kind == "loss_spike" and event.time > start.time]
-    own = [event for event in spikes if event.key.partition("/")[0] == folder.folder_name]
-    return any(0 < event.details["back_to"] < start.step for event in own)
-
-
-def _infer_start(folder: JobFolder) -> TrainingStart | None:
-    """Return the start of an earlier release's pretraining, as far as its oldest checkpoint shows it."""
-    root = folder.at("progress")
-    steps = list_steps(root)
-    if not steps:
-        return None
-    extra = _read_extra(storage.join(step_folder(root, steps[0]), INDEX_NAME))
-    if "mixture" not in extra.get("config", {}):  # a custom entry, which may have checkpoints of its own kind
-        return _FROM_SCRATCH
-    counters = extra.get("counters", {})
-    planned = folder.planned_files("checkpoint") if folder.num_shards() else {}
-    loaded = next((url for url in planned if url.endswith(INDEX_NAME) and storage.exists(url)), "")
-    skipped_samples = 0
-    if loaded and extra["config"].get("start") == "state":
-        skipped_samples = _read_extra(loaded).get("counters", {}).get("skipped_samples", 0)
-    return TrainingStart(
-        step=counters.get("begun_after", {}).get("step", 0),
-        checkpoint=loaded,
-        config=extra["config"],
-        counters={**counters, "skipped_samples": skipped_samples},
-    )
-
-
-def _read_extra(index_url: str) -> Mapping[str, Any]:
-    try:
-        return state_of(read_index(index_url)).extra
-    except FormatError:  # whoever loads the checkpoint reports the damage
-        return {}
