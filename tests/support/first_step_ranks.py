@@ -68,7 +68,7 @@ def check_layout(world, name, parallel, fault):
         with _skipping_gathers() if fault == "late gather" else faulty_swiglu(own):
             verdict = check(checked)
         assert checked.learn(1).expert_loads == other.learn(1).expert_loads
-        for ours, theirs in zip(checked.held(), other.held(), strict=True):
+        for ours, theirs in zip(checked.checkpoint_tensors(), other.checkpoint_tensors(), strict=True):
             assert torch.equal(ours.values, theirs.values), ours.name
     return verdict
 

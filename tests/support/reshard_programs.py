@@ -20,14 +20,16 @@ def take_over(
     log, policy = logging.getLogger("reshard"), SavePolicy(in_background=False)
     done = 0
     if source is not None:
-        state = Checkpointer(source, IDENTITY, world.everyone, log, policy).restore(learner.held())
+        state = Checkpointer(source, IDENTITY, world.everyone, log, policy).restore(
+            learner.checkpoint_tensors()
+        )
         assert state is not None
         learner.restore(state.extra["counters"])
         done = state.step
     losses = [learner.learn(step).loss for step in range(done + 1, done + num_steps + 1)]
     progress = Checkpointer(target, IDENTITY, world.everyone, log, policy)
     step = done + num_steps
-    progress.save(learner.held(), step=step, consumed_tokens=step, counters=learner.counters())
+    progress.save(learner.checkpoint_tensors(), step=step, consumed_tokens=step, counters=learner.counters())
     return losses
 
 

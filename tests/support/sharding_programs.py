@@ -72,4 +72,4 @@ def short_training(world, parallel, overlap):
         world, replace(MODELS["hybrid"], num_layers=3, attention_layers=(1,)), parallel, torch.bfloat16
     )
     losses = [learner.learn(step, overlap=overlap).loss for step in (1, 2)]
-    return losses, {item.name: item.values.clone() for item in learner.held()}
+    return losses, {item.name: item.values.clone() for item in learner.checkpoint_tensors()}

@@ -287,7 +287,7 @@ def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
         norms.append(result.gradient_norm)
         # the optimizer has scaled them by the clipping factor, the same on every rank
         first = first or _gradients(learner)
-    held = [_piece(item.name, item.placement, item.values) for item in learner.held()]
+    held = [_piece(item.name, item.placement, item.values) for item in learner.checkpoint_tensors()]
     heldout = learner.evaluate(Sequences(), 7)
     assert heldout is not None
     return Trace(

@@ -4,7 +4,8 @@
 
 entries      runner (checkpoints or an endpoint), in_training and follow (a running training)
 tasks        benchmark rows and few-shot examples to multiple-choice items and generative problems
-evaluator    the loop over one shard; journal makes it resumable
+evaluator    the loop over one shard; journal makes it resumable, and shard_header identifies it
+questions    reads and checks the questions of a shard
 backend      the model: a local engine, a gang, or an endpoint (remote)
 scoring      log-likelihoods of choices and texts
 generation   generated answers, which grading/ scores

@@ -26,7 +26,8 @@ from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.evaluation.evaluator import check_questions, evaluate_shard, make_task_manager, read_items
+from tokenmill.evaluation.evaluator import evaluate_shard
+from tokenmill.evaluation.questions import check_questions, make_task_manager, read_items
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.history import TrainingHistory

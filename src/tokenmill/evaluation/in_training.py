@@ -21,8 +21,9 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
-from tokenmill.evaluation.evaluator import check_questions, make_header, make_task_manager, read_items
 from tokenmill.evaluation.metrics import Record
+from tokenmill.evaluation.questions import check_questions, make_task_manager, read_items
+from tokenmill.evaluation.shard_header import make_header
 from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.inference.engine import Engine, check_engine
@@ -43,7 +44,7 @@ from tokenmill.training.option_effects import measurement
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.samples.sources import folders_as_inputs, list_divided
-from tokenmill.training.trainer import build_folder_ports, check_with_folders, estimate_with_folders
+from tokenmill.training.trainer import check_with_folders, estimate_with_folders, ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 
@@ -93,7 +94,7 @@ class InTrainingConfig:
 
 def ports_of_evaluated_training(config: InTrainingConfig) -> Ports:
     """Inputs and outputs of ``run``."""
-    training = build_folder_ports(config.trainer)
+    training = ports_of_training(config.trainer, allow_folders=True)
     return Ports(
         needs=(*training.needs, "items", "tokenizer"),
         takes=(*training.takes, "shots", "tasks"),

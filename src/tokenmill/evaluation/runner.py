@@ -1,15 +1,18 @@
-"""The evaluation job: multiple-choice items, generative problems and held-out text.
+"""The evaluation job: asks a model questions, and writes a record of each answer and the metrics over all.
 
-    items, heldout ──run──▶ details/<shard>.jsonl  (a header, then a record per item, problem and text)
-                                   │
-                                   └──(one shard: at once; several: run_merge)──▶ results/results.json
+    questions ──run──▶ details/SHARD.jsonl ──run_merge──▶ results/results.json
 
-An item is scored by the likelihood of its choices, a problem by judging a generated answer, and a text by its
-loss. Details are the records of single questions, and results are the metrics over them. ``evaluator`` runs
-the model, and this module writes the files.
+There are three kinds of question. An item is multiple choice, and is scored by the likelihood of its choices.
+A problem is scored by judging a generated answer, and a held-out text by its loss. A suite is a named set of
+benchmarks. The model is a checkpoint, or an endpoint, which is a server with OpenAI's API.
 
-With ``sharding: {each: checkpoint, over: items}`` each checkpoint gets its own folder in ``details/`` and a
-file in ``results/``. See ``results`` for the formats, and ``journal`` for resuming an interrupted attempt.
+The details are a header that identifies the evaluation, and then a record per question. The results are the
+metrics. If one shard has all the questions, ``run`` writes the results too.
+
+With ``sharding: {each: checkpoint}`` the job evaluates several checkpoints, and the files are
+``details/CHECKPOINT/SHARD.jsonl`` and ``results/CHECKPOINT.json``.
+
+``evaluator`` runs the model, ``results`` defines the formats, and this module writes the files.
 """
 
 from collections.abc import Mapping, Sequence
@@ -40,25 +43,40 @@ __all__ = ["run", "run_merge"]
 
 
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
-    """Inputs and outputs of ``run``; a suite or benchmark that is not built in requires ``tasks``."""
-    model = ("checkpoint", "tokenizer") if config.endpoint is None else ()
-    takes = ("items", "heldout", "shots", "tasks", *(["texts", "passages"] if model else []))
-    reasons = [
-        f"no {what} {name!r} is built in: {nearest(name, known) or 'this input defines it'}"
-        for what, names, known in (
-            ("suite", filter(None, [config.suite]), SUITES),
-            ("benchmark", [*config.asks, *config.formats.values()], (OTHERS, PREPARED, *BENCHMARKS)),
-        )
-        for name in names
-        if name not in known
-    ]
+    """Return the inputs and outputs of ``run``, whose docstring describes them."""
+    required = []
+    optional = ["items", "heldout", "shots", "tasks"]
+    if config.endpoint is None:
+        required += ["checkpoint", "tokenizer"]
+        optional += ["texts", "passages"]
+    else:
+        optional.append("tokenizer")
+    reasons = {}  # shown to the user if the input is missing
+    if reason := _explain_need_for_definitions(config):
+        required.append("tasks")
+        reasons["tasks"] = reason
     return Ports(
-        needs=(*model, *(["tasks"] if reasons else [])),
-        takes=takes if model else (*takes, "tokenizer"),
+        needs=tuple(required),
+        takes=tuple(optional),
         gives=("details", "results"),
-        reasons={"tasks": reasons[0]} if reasons else {},
-        packages=("torch",) if model else (),
+        reasons=reasons,
+        packages=("torch",) if config.endpoint is None else (),
     )
+
+
+def _explain_need_for_definitions(config: EvaluateConfig) -> str:
+    """Return a message about the first suite or benchmark that is not built in; empty if all are."""
+    if config.suite and config.suite not in SUITES:
+        hint = nearest(config.suite, SUITES) or "this input defines it"
+        return f"no suite {config.suite!r} is built in: {hint}"
+    # `asks` has prompt options by benchmark, and `formats` the benchmark of each file. In place of a
+    # benchmark they accept OTHERS, a wildcard, and PREPARED, for files of ready-made questions.
+    known = (OTHERS, PREPARED, *BENCHMARKS)
+    for name in [*config.asks, *config.formats.values()]:
+        if name not in known:
+            hint = nearest(name, known) or "this input defines it"
+            return f"no benchmark {name!r} is built in: {hint}"
+    return ""
 
 
 def _list_kernel_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
@@ -76,10 +94,16 @@ def _list_kernel_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
 def run(config: EvaluateConfig, task: Task) -> None:
     """Evaluate a model on items, problems and held-out text.
 
-    Inputs: ``checkpoint`` and ``tokenizer``, unless the config names an endpoint; ``items``, ``heldout`` or
-    both; ``passages``, token shards for the task continuation; ``texts``, documents whose perplexity is
-    measured; ``shots``, few-shot rows; ``tasks``, definitions of benchmarks and suites. An input that is not
-    split between shards is strided over them.
+    Inputs:
+
+    - ``checkpoint`` and ``tokenizer``: the model, unless the config names an endpoint.
+    - ``items``: the rows of benchmarks, which become items or problems.
+    - ``heldout`` and ``texts``: held-out text, as token shards and as documents.
+    - ``passages``: token shards from which items are made that ask for the true continuation of a passage.
+    - ``shots``: rows for few-shot examples.
+    - ``tasks``: definitions of custom benchmarks and suites.
+
+    Of an input that is not split between the N shards, each shard takes every Nth question.
 
     Raises:
         ConfigError: a config value is invalid.
@@ -92,14 +116,16 @@ def run(config: EvaluateConfig, task: Task) -> None:
 
     header, records = evaluate_shard(config, task)
     # Every rank has all the records, so only rank 0 writes them.
-    if task.rank:
+    if task.rank != 0:
         return
-    name = header["model"]["name"] if task.job.sharding.each else ""
-    with task.output("/".join(filter(None, ["details", name, f"{task.shard_name}.jsonl"]))) as file:
+    checkpoint_name = header["model"]["name"] if task.job.sharding.each else ""
+    folder = f"details/{checkpoint_name}" if checkpoint_name else "details"
+    with task.output(f"{folder}/{task.shard_name}.jsonl") as file:
         for record in [header, *records]:
             file.write(storage.dump_json(record))
-    if task.num_shards == 1 or task.job.sharding.mode == "whole":
-        _write_results(header, records, task, name)
+    has_all_questions = task.num_shards == 1 or task.job.sharding.mode == "whole"
+    if has_all_questions:
+        _write_results(header, records, task, checkpoint_name)
 
 
 @role("evaluation_part")
@@ -107,7 +133,8 @@ def run(config: EvaluateConfig, task: Task) -> None:
 def run_merge(config: DetailsMergeConfig, task: Task) -> None:
     """Merge the details of all shards into one results file per checkpoint.
 
-    Input ``details``; sharding whole, or ``{mode: whole, each: details}`` for many checkpoints.
+    The job needs all the ``details`` of a checkpoint in one shard. So its sharding is ``{mode: whole}``, or
+    ``{mode: whole, each: details}`` for a shard per checkpoint.
 
     Raises:
         FormatError: a file holds no details, or details of another version.
@@ -115,27 +142,31 @@ def run_merge(config: DetailsMergeConfig, task: Task) -> None:
         InputError: an item was scored twice, or there is nothing.
     """
     del config
-    headers: dict[str, dict[str, Record]] = {}
-    records: dict[str, list[Record]] = {}
+    headers: dict[str, dict[str, Record]] = {}  # by checkpoint, then by file
+    records: dict[str, list[Record]] = {}  # by checkpoint
     for piece in task.inputs("details"):
         header, shard_records = read_details(piece)
-        # The name is CHECKPOINT in details/CHECKPOINT/SHARD.jsonl, and empty without that folder.
-        name = piece.name.rpartition("/")[0].partition("/")[2]
-        records.setdefault(name, []).extend(shard_records)
-        headers.setdefault(name, {})[piece.url] = header
+        folder = piece.name.rpartition("/")[0]  # "details/CHECKPOINT", or just "details"
+        checkpoint_name = folder.partition("/")[2]
+        records.setdefault(checkpoint_name, []).extend(shard_records)
+        headers.setdefault(checkpoint_name, {})[piece.url] = header
     if not headers:
         raise InputError("no details to merge", where="details")
-    for name, by_file in headers.items():
-        _write_results(merge_headers(by_file, "details"), records[name], task, name)
+    for checkpoint_name, headers_by_file in headers.items():
+        header = merge_headers(headers_by_file, "details")
+        _write_results(header, records[checkpoint_name], task, checkpoint_name)
 
 
-def _write_results(header: Record, records: Sequence[Record], task: Task, name: str) -> None:
-    """Compute, write and report one checkpoint's metrics, unless an endpoint refused too many problems."""
+def _write_results(header: Record, records: Sequence[Record], task: Task, checkpoint_name: str) -> None:
+    """Compute, write and report one checkpoint's metrics. The name is empty if the job has only one."""
+    # An endpoint may refuse a prompt. Fail if it has refused so many that the metrics would mislead.
     answers = [record for record in records if record["kind"] == "answer"]
-    max_share = header["config"].get("writing", {}).get("max_refused_share", MAX_REFUSED_SHARE)
-    check_refusals([record for record in answers if "refusal" in record], len(answers), max_share)
+    refused = [record for record in answers if "refusal" in record]
+    generation_options = header["config"].get("writing", {})
+    check_refusals(refused, len(answers), generation_options.get("max_refused_share", MAX_REFUSED_SHARE))
+
     results = summarise(header, records)
-    with task.output(f"results/{name or 'results'}.json") as file:
+    with task.output(f"results/{checkpoint_name or 'results'}.json") as file:
         file.write(storage.dump_json(results, indent=1))
-    report(results, task, name)
-    track_results(results, task, name)
+    report(results, task, checkpoint_name)
+    track_results(results, task, checkpoint_name)

@@ -4,7 +4,8 @@ Imports go down this list, never up.
 
     continued, on_the_fly, trainer   the entries of pretraining
     sweep, scaling/, mixing/         find the best learning rate, model size and data mixture
-    training_loop, training_state    the loop of one rank, and the state that it saves
+    training_loop                    the loop of one rank
+    training_monitor, training_state what the loop measures and reports, and the state that it saves
     first_step/, monitoring/, hook   checks of the arithmetic, metrics and logs, evaluation during training
     planning/                        predicts speed and memory, and sizes a model
     trial, training_data             a short run that keeps nothing; the opened token shards

@@ -172,7 +172,7 @@ def load_bigrams(count: Callable[[], Bigrams], learner: Learner, *, num_steps: i
         "model.embed.weight": embedding / model.embedding_factor,
         "model.head.weight": head / model.output_factor,
     }
-    for item in learner.held():
+    for item in learner.checkpoint_tensors():
         if item.name in wholes:
             sides = zip(item.placement.offset, item.values.shape, strict=True)
             item.values.copy_(wholes[item.name][tuple(slice(start, start + size) for start, size in sides)])

@@ -1,12 +1,17 @@
-"""One optimizer step, and the loss on held-out data.
+"""One optimizer step over all ranks, and the loss on held-out data. Start at ``Learner.learn``.
 
-count valid labels over all ranks ──► N
-for each microbatch, in the pipeline's order: forward, Σ nll / N, backward ──► gradients into buckets
-sum over data parallel ranks ──► norm over all ranks, clip ──► optimizer ──► all-gather parameters
+    read microbatches ──► count the valid labels ──► forward and backward passes ──► reduce the gradients
+                      ──► guard ──► clip, update the weights ──► all-gather the weights
 
-A label is valid unless it is masked, and nll is its negative log-likelihood. A sample is one sequence of the
-data. Buckets are the flat buffers in which gradients are reduced. The guard checks the loss and the gradient
-norm, and gives the verdict on a step: take, skip or roll back.
+A sample is one sequence of the data, and a label is valid unless it is masked. Buckets are the flat buffers
+in which gradients are reduced. ``model.layout`` has the process groups: ``everyone`` is all ranks, ``dp`` the
+data parallel ones, and ``data`` those that see different tokens (dp × cp).
+
+A step changes no weights in two cases:
+
+    left out   The user's ``skip_steps`` or ``skip_samples`` names it, so it is not even computed.
+    refused    The guard, which checks the loss and the gradient norm, gives the verdict "skip" or
+               "roll_back" instead of "take". The training loop carries out a rollback.
 """
 
 import math
@@ -65,9 +70,9 @@ class StepResult:
     save: bool = False
     """Some rank asked for a checkpoint."""
     own_seconds: tuple[float, ...] = ()
-    """The ``own_seconds`` of all ranks, in rank order."""
+    """The time that each rank has worked in a recent step, without its waits. It reveals stragglers."""
     terms: Mapping[str, float] = field(default_factory=dict)
-    """The mean of each loss from within the model; with custom losses also theirs and the cross-entropy."""
+    """The mean of each named term of the loss, such as a router's balance loss or a custom loss."""
     is_left_out: bool = False
     """The user has named the step or its data, so nothing was computed: loss and norm are NaN."""
     document_lengths: tuple[int, ...] = ()
@@ -84,8 +89,8 @@ class StepResult:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Agreed:
-    """Values that all ranks share after the passes of a step."""
+class _Reduced:
+    """The loss and the flags of a step after their all-reduce. ``StepResult`` describes the fields."""
 
     loss: float
     stop: bool
@@ -112,11 +117,11 @@ class Learner:
 
     Attributes:
         objective: custom losses; None: the cross-entropy alone.
-        weights: the master weights.
+        weights: the master weights, which the optimizer updates.
         average: the moving average of the weights, which the caller updates; None: there is none.
         before_update: called with step, loss and learning rate while the model's buckets hold the gradients.
-        skipped: the steps to leave out.
-        refused: each step that the guard has not taken, with its samples; the caller may clear the list.
+        skipped: the user's ``skip_steps`` and ``skip_samples``, which name the steps to leave out.
+        refused: the refused steps with their samples, for the error message if the run diverges.
         last_loss: the loss of the last step, even if the guard has raised.
     """
 
@@ -136,18 +141,18 @@ class Learner:
         self._loader = loader
         self._batch_schedule = batches
         self._microbatch_size = microbatch_size
-        self._config = optimizer
-        self._schedule = schedule
-        self._guarded = GuardedOptimizer(
+        self._optimizer_config = optimizer
+        self._lr_schedule = schedule
+        self._guarded_optimizer = GuardedOptimizer(
             model.buckets,
             optimizer,
             guard or GuardConfig(),
             model.layout.everyone,
             model=model.config,
-            mup=factors_to_compose(optimizer, model.config),
+            mup=factors_to_compose(optimizer, model.config),  # muP's factors of the learning rate
             peak_learning_rate=schedule.peak,
         )
-        self.optimizer = self._guarded.optimizer
+        self.optimizer = self._guarded_optimizer.optimizer
         self.weights = MasterWeights(model, self.optimizer)
         self.average: MovingAverage | None = None
         self.before_update: Callable[[int, float, float], None] = lambda step, loss, rate: None
@@ -155,11 +160,14 @@ class Learner:
         self.skipped = SkippedData()
         self.refused: list[tuple[int, range]] = []
         self.last_loss = math.nan
-        self._skipped_samples = 0
+        self._sample_offset = 0  # the number of samples that rollbacks have jumped over
 
     def start(self, task: Task, *, has_new_tokens: bool) -> None:
-        """Assign and report the optimizer's rules, as ``GuardedOptimizer.start`` does."""
-        self._guarded.start(task, has_new_tokens=has_new_tokens)
+        """Apply and report the optimizer's per-parameter rules, such as freezing, before the first step.
+
+        ``has_new_tokens`` says whether tokens were added to the vocabulary of the loaded model.
+        """
+        self._guarded_optimizer.start(task, has_new_tokens=has_new_tokens)
 
     def learn(
         self,
@@ -175,7 +183,7 @@ class Learner:
         Args:
             step: number of the step, from 1.
             stop: this rank was asked to stop; passed on to all ranks.
-            overlap: as in ``ParallelModel.share_update``.
+            overlap: all-gather the updated weights during the next forward pass, not at once.
             save: this rank asks for a checkpoint; passed on to all ranks.
             own_seconds: time that this rank worked in a recent step; passed on to all ranks.
 
@@ -183,43 +191,40 @@ class Learner:
             TrainingError: too many bad steps in a row.
             GangError: a rank is lost.
         """
-        samples = self.samples_of(step)
-        if self.skipped.holds(step, samples):
+        if self.is_left_out(step):
             return self._leave_out(step, stop=stop, save=save, own_seconds=own_seconds)
-        clock = StepClock()
-        batches = self._batches(step)
+        clock = StepClock()  # each mark books the time since the previous mark
+        batches = self._read_microbatches(step)
         clock.mark("data")
+
         # Count before the passes, so that every label has the same weight however the batch is split.
-        num_valid = self._count_valid(batches)
+        num_valid = self._count_valid_labels(batches)
         clock.mark("wait")
-        losses = self._run_passes(step, batches, num_valid)
+        local_loss = self._run_passes(step, batches, num_valid)
         clock.mark("passes")
+
         # Reduce the gradients and the loss before the guard sees them, so that all ranks reach one verdict.
         finish_step(self.model.buckets)
-        agreed = self._reduce_loss(losses, num_valid, stop=stop, save=save, own_seconds=own_seconds)
-        clock.mark("wait")
-        consumed_tokens = self._batch_schedule.step(step).consumed_tokens
-        rate = self._schedule.rate_at(step, self._batch_schedule)
-        decay = self._config.weight_decay_after(consumed_tokens, self._schedule.total_tokens)
-        self.last_loss = agreed.loss
-        self.before_update(step, agreed.loss, rate)
-        self.refused.append((step, samples))  # in advance, since the guard may raise
-        verdict, norm = self._guarded.step(
-            step, loss=agreed.loss, learning_rate=rate, weight_decay=decay, bad_ranks=agreed.bad_ranks
+        reduced = self._reduce_loss_and_flags(
+            local_loss, num_valid, stop=stop, save=save, own_seconds=own_seconds
         )
-        if verdict == "take":
-            self.refused.pop()
-            self.model.share_update(overlap=overlap)
+        self.last_loss = reduced.loss
+        clock.mark("wait")
+
+        learning_rate = self._lr_schedule.rate_at(step, self._batch_schedule)
+        verdict, gradient_norm = self._update_weights(step, reduced, learning_rate, overlap=overlap)
         clock.mark("optimizer")
-        loads = [experts.finish_step(moves=verdict == "take") for experts in self.model.experts()]
+
+        # Each mixture-of-experts layer returns its load, and moves its router's bias if the step was taken.
+        loads = [layer.finish_step(moves=verdict == "take") for layer in self.model.experts()]
         return StepResult(
-            loss=agreed.loss,
-            gradient_norm=norm,
-            learning_rate=rate,
+            loss=reduced.loss,
+            gradient_norm=gradient_norm,
+            learning_rate=learning_rate,
             num_valid=num_valid,
-            stop=agreed.stop,
-            save=agreed.save,
-            own_seconds=agreed.own_seconds,
+            stop=reduced.stop,
+            save=reduced.save,
+            own_seconds=reduced.own_seconds,
             verdict=verdict,
             expert_loads=tuple(loads),
             seconds=clock.seconds,
@@ -227,43 +232,7 @@ class Learner:
             terms=self._reduce_terms(num_valid),
         )
 
-    def _run_passes(self, step: int, batches: list[Batch], num_valid: int) -> Tensor:
-        """Run the forward and backward passes of all microbatches, and return this rank's summed loss."""
-        if self.objective is not None:
-            self.objective.start_step(step)
-        return self.model.backward(batches, num_valid, z_loss=self._config.z_loss, objective=self.objective)
-
-    def _leave_out(self, step: int, *, stop: bool, save: bool, own_seconds: float) -> StepResult:
-        """Pass over a step; the ranks must still agree on a stop or a save."""
-        no_loss = torch.zeros((), dtype=torch.float64, device=self.model.device)
-        agreed = self._reduce_loss(no_loss, 1, stop=stop, save=save, own_seconds=own_seconds)
-        return StepResult(
-            loss=math.nan,
-            gradient_norm=math.nan,
-            learning_rate=self._schedule.rate_at(step, self._batch_schedule),
-            num_valid=0,
-            stop=agreed.stop,
-            save=agreed.save,
-            own_seconds=agreed.own_seconds,
-            verdict="skip",
-            is_left_out=True,
-        )
-
-    def _reduce_terms(self, num_valid: int) -> dict[str, float]:
-        """Return the mean of each named loss term over the global batch, for the metrics."""
-        totals = self.model.sum_own_losses()
-        if self.objective is not None:
-            totals = totals | dict(zip(self.objective.names, self.objective.totals, strict=True))
-        if not totals:
-            return {}
-        means = all_reduce(torch.stack(list(totals.values())), self.model.layout.everyone) / num_valid
-        return dict(zip(totals, means.tolist(), strict=True))
-
-    def read_first_microbatch(self, step: int) -> Batch:
-        """Return the whole sequences of this rank's first microbatch of a step."""
-        return self._loader.batch(self._sample_indices(step)[0])
-
-    def _batches(self, step: int) -> list[Batch]:
+    def _read_microbatches(self, step: int) -> list[Batch]:
         """Return this rank's microbatches of a step, and start to prefetch those of the next."""
         wanted = self._sample_indices(step)
         self._loader.expect(wanted)  # nothing has prefetched the first step, so start all its reads now
@@ -277,106 +246,190 @@ class Learner:
         dp = self.model.layout.dp
         size = self._microbatch_size
         per_rank = samples.batch_size // dp.size
-        first = self._skipped_samples + samples.first_sample + dp.rank * per_rank
+        first = self._sample_offset + samples.first_sample + dp.rank * per_rank
         return [range(first + start, first + start + size) for start in range(0, per_rank, size)]
 
-    def _count_valid(self, batches: list[Batch]) -> int:
+    def _count_valid_labels(self, batches: list[Batch]) -> int:
         local_count = torch.tensor([sum(batch.num_valid for batch in batches)], device=self.model.device)
         return max(1, int(all_reduce(local_count, self.model.layout.data).item()))
 
-    def _reduce_loss(
-        self, losses: Tensor, num_valid: int, *, stop: bool, save: bool, own_seconds: float
-    ) -> _Agreed:
-        """Share the loss and all that ranks must agree on, in one all-reduce."""
-        everyone = self.model.layout.everyone
-        # The layout is: loss, stop, save, a non-finite flag for each rank, and the seconds of each rank.
-        message = torch.zeros(3 + 2 * everyone.size, dtype=torch.float64, device=losses.device)
-        message[0] = losses
-        # fill_ passes a number as an argument of its kernel, so the host does not wait for a copy
-        message[1].fill_(float(stop))
-        message[2].fill_(float(save))
-        message[3 + everyone.rank] = ~torch.isfinite(losses)
-        message[3 + everyone.size + everyone.rank].fill_(own_seconds)
-        loss, stops, saves, *by_rank = all_reduce(message, everyone).tolist()
-        return _Agreed(
-            loss=loss / num_valid,
-            stop=stops > 0,
-            save=saves > 0,
-            bad_ranks=[rank for rank, flag in zip(everyone.ranks, by_rank, strict=False) if flag],
-            own_seconds=tuple(by_rank[everyone.size :]),
+    def _run_passes(self, step: int, batches: list[Batch], num_valid: int) -> Tensor:
+        """Run the forward and backward passes of all microbatches, and return this rank's summed loss."""
+        if self.objective is not None:
+            self.objective.start_step(step)
+        return self.model.backward(
+            batches, num_valid, z_loss=self._optimizer_config.z_loss, objective=self.objective
         )
 
-    def held(self) -> list[LocalTensor]:
-        """Return this rank's tensors for a checkpoint. All ranks call it alike.
+    def _reduce_loss_and_flags(
+        self, local_loss: Tensor, num_valid: int, *, stop: bool, save: bool, own_seconds: float
+    ) -> _Reduced:
+        """Share the loss and all that ranks must agree on, as one sum over all ranks."""
+        everyone = self.model.layout.everyone
+        # The message is [loss, stop, save, a non-finite flag for each rank, the seconds of each rank].
+        flags_start = 3
+        seconds_start = flags_start + everyone.size
+        message = torch.zeros(seconds_start + everyone.size, dtype=torch.float64, device=local_loss.device)
+        message[0] = local_loss
+        # Unlike an assignment, `fill_` does not make the host wait while a number is copied to the GPU.
+        message[1].fill_(float(stop))
+        message[2].fill_(float(save))
+        message[flags_start + everyone.rank] = ~torch.isfinite(local_loss)
+        message[seconds_start + everyone.rank].fill_(own_seconds)
+        sums = all_reduce(message, everyone).tolist()
+        flags = sums[flags_start:seconds_start]
+        return _Reduced(
+            loss=sums[0] / num_valid,
+            stop=sums[1] > 0,
+            save=sums[2] > 0,
+            bad_ranks=[rank for rank, flag in zip(everyone.ranks, flags, strict=True) if flag],
+            own_seconds=tuple(sums[seconds_start:]),
+        )
 
-        Save them within ``weights.evaluating``, and call ``restore`` after loading them.
-        """
-        self.model.finish_update()
-        buffers = local_buffers(self.model.chunks, self.model.layout)
-        average = local_state(self.model.buckets, EMA_KIND, self.average.rows) if self.average else []
-        return local_tensors(self.model.buckets, self.optimizer) + buffers + average
+    def _update_weights(
+        self, step: int, reduced: _Reduced, learning_rate: float, *, overlap: bool
+    ) -> tuple[Verdict, float]:
+        """Update the weights unless the guard refuses the step; return the verdict and the gradient norm."""
+        consumed_tokens = self._batch_schedule.step(step).consumed_tokens
+        decay = self._optimizer_config.weight_decay_after(consumed_tokens, self._lr_schedule.total_tokens)
+        self.before_update(step, reduced.loss, learning_rate)
+        # The step counts as refused until it is taken, since the guard raises after too many bad steps.
+        self.refused.append((step, self.samples_of(step)))
+        verdict, gradient_norm = self._guarded_optimizer.step(
+            step,
+            loss=reduced.loss,
+            learning_rate=learning_rate,
+            weight_decay=decay,
+            bad_ranks=reduced.bad_ranks,
+        )
+        if verdict == "take":
+            self.refused.pop()
+            self.model.share_update(overlap=overlap)  # each rank has updated only its shard of the weights
+        return verdict, gradient_norm
 
-    def counters(self) -> dict[str, Any]:
-        """Return the state that is no tensor, for a checkpoint."""
-        counters = self._guarded.counters() | {"skipped_samples": self._skipped_samples}
-        return counters | self.average.counters() if self.average else counters
+    def _reduce_terms(self, num_valid: int) -> dict[str, float]:
+        """Return the mean of each named loss term over the global batch, for the metrics."""
+        totals = self.model.sum_own_losses()
+        if self.objective is not None:
+            totals = totals | dict(zip(self.objective.names, self.objective.totals, strict=True))
+        if not totals:
+            return {}
+        means = all_reduce(torch.stack(list(totals.values())), self.model.layout.everyone) / num_valid
+        return dict(zip(totals, means.tolist(), strict=True))
 
-    def consumed_tokens(self, step: int) -> int:
-        """Return the tokens that are consumed after a step."""
-        return self._batch_schedule.consumed_tokens(step)
+    def is_left_out(self, step: int) -> bool:
+        """Return whether the user has asked to leave out a step, or one of its samples."""
+        return self.skipped.holds(step, self.samples_of(step))
+
+    def _leave_out(self, step: int, *, stop: bool, save: bool, own_seconds: float) -> StepResult:
+        """Pass over a step; the ranks must still agree on a stop or a save."""
+        no_loss = torch.zeros((), dtype=torch.float64, device=self.model.device)
+        reduced = self._reduce_loss_and_flags(
+            no_loss, num_valid=1, stop=stop, save=save, own_seconds=own_seconds
+        )
+        return StepResult(
+            loss=math.nan,
+            gradient_norm=math.nan,
+            learning_rate=self._lr_schedule.rate_at(step, self._batch_schedule),
+            num_valid=0,
+            stop=reduced.stop,
+            save=reduced.save,
+            own_seconds=reduced.own_seconds,
+            verdict="skip",
+            is_left_out=True,
+        )
 
     def samples_of(self, step: int) -> range:
         """Return the indices of a step's samples."""
         return range(self.next_sample(step - 1), self.next_sample(step))
 
     def next_sample(self, step: int) -> int:
-        """Return the index of the first sample after those of a step, counting all that were skipped."""
-        return self._skipped_samples + self._batch_schedule.step(step + 1).first_sample
+        """Return the index of the first sample after those of a step, allowing for rollbacks."""
+        return self._sample_offset + self._batch_schedule.step(step + 1).first_sample
 
-    def follow(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
-        """Switch to the schedules of a resumed or branched run."""
-        self._batch_schedule = batches
-        self._schedule = schedule
+    def consumed_tokens(self, step: int) -> int:
+        """Return the tokens that are consumed after a step."""
+        return self._batch_schedule.consumed_tokens(step)
+
+    def read_first_microbatch(self, step: int) -> Batch:
+        """Return the whole sequences of this rank's first microbatch of a step."""
+        return self._loader.batch(self._sample_indices(step)[0])
+
+    def checkpoint_tensors(self) -> list[LocalTensor]:
+        """Return this rank's tensors for a checkpoint. All ranks must call it.
+
+        To save, read them within ``weights.evaluating``. To load, fill them in place and call ``restore``.
+        """
+        self.model.finish_update()  # completes an all-gather that `overlap` has put off
+        buffers = local_buffers(self.model.chunks, self.model.layout)
+        average = local_state(self.model.buckets, EMA_KIND, self.average.rows) if self.average else []
+        return local_tensors(self.model.buckets, self.optimizer) + buffers + average
+
+    def counters(self) -> dict[str, Any]:
+        """Return the state that is not a tensor, for a checkpoint."""
+        counters = self._guarded_optimizer.counters() | {"skipped_samples": self._sample_offset}
+        if self.average:
+            counters |= self.average.counters()
+        return counters
 
     def restore(self, counters: Mapping[str, Any], *, skip_samples: int = 0) -> None:
-        """Load the non-tensor state of a checkpoint, after its tensors. All ranks call it alike.
+        """Load the non-tensor state of a checkpoint, after its tensors. All ranks must call it.
 
         Args:
             counters: as returned by ``counters``.
             skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
         """
-        self._guarded.restore(counters)
+        self._guarded_optimizer.restore(counters)
         self.weights.resume_training()
         if self.average:
             self.average.restore(counters)
-        self._skipped_samples = int(counters["skipped_samples"]) + skip_samples
+        self._sample_offset = int(counters["skipped_samples"]) + skip_samples
+
+    def set_schedules(self, batches: BatchSchedule, schedule: LearningRateSchedule) -> None:
+        """Switch to the schedules of a resumed or branched run."""
+        self._batch_schedule = batches
+        self._lr_schedule = schedule
 
     @torch.no_grad()
     def evaluate(self, stream: Stream, num_windows: int) -> float | None:
-        """Return the mean loss in nats per label over evenly spaced windows of a stream; None if it has none.
+        """Return the mean loss in nats per label on held-out data; None if there is none.
+
+        A window is one sequence of the stream. At most ``num_windows`` are used, evenly spaced.
 
         Raises:
             GangError: a rank is lost.
         """
-        num_used = min(num_windows, len(stream))
+        num_windows = min(num_windows, len(stream))
+        if num_windows == 0:
+            return None
+        batches = self._read_heldout_microbatches(stream, num_windows)
+        with self.weights.evaluating():
+            local_loss = self.model.evaluate(batches)
+        local_count = torch.tensor(sum(batch.num_valid for batch in batches), device=self.model.device)
+        loss = all_reduce(local_loss, self.model.layout.everyone).item()
+        num_valid = all_reduce(local_count, self.model.layout.data).item()
+        return float(loss / num_valid) if num_valid else None
+
+    def _read_heldout_microbatches(self, stream: Stream, num_windows: int) -> list[Batch]:
+        """Return this rank's share of the windows.
+
+        Pipelines and experts need the same number and shape of forward passes on all ranks, so a rank that
+        runs out of windows pads its microbatches with sequences whose labels are masked.
+        """
         dp = self.model.layout.dp
         size = self._microbatch_size
-        if not num_used:
-            return None
-        local_indices = [index * len(stream) // num_used for index in range(dp.rank, num_used, dp.size)]
-        # Pipelines and experts need the same number and shape of forward passes on all ranks.
-        count = self.model.num_evaluated(math.ceil(math.ceil(num_used / dp.size) / size))
+        local_windows = [index * len(stream) // num_windows for index in range(dp.rank, num_windows, dp.size)]
+        padding_window = local_windows[0] if local_windows else 0
+        max_per_rank = math.ceil(num_windows / dp.size)
+        # `num_evaluated` rounds up to a number that the pipeline schedule accepts.
+        num_microbatches = self.model.num_evaluated(math.ceil(max_per_rank / size))
         batches = []
-        for start in range(0, count * size, size):
-            indices = local_indices[start : start + size]
-            batch = self._loader.read([(stream, index) for index in indices or local_indices[:1] or [0]])
-            batches.append(self.model.local(_pad(batch, size, num_counted=len(indices))))
-        with self.weights.evaluating():
-            total = self.model.evaluate(batches)
-        num_valid = torch.tensor(sum(batch.num_valid for batch in batches), device=self.model.device)
-        loss = all_reduce(total, self.model.layout.everyone).item()
-        valid = all_reduce(num_valid, self.model.layout.data).item()
-        return float(loss / valid) if valid else None
+        for start in range(0, num_microbatches * size, size):
+            windows = local_windows[start : start + size]
+            to_read = windows or [padding_window]
+            batch = self._loader.read([(stream, window) for window in to_read])
+            batches.append(self.model.local(_pad(batch, size, num_counted=len(windows))))
+        return batches
 
 
 def _all_document_lengths(batches: list[Batch]) -> tuple[int, ...]:
@@ -396,8 +449,10 @@ def _pad(batch: Batch, size: int, *, num_counted: int) -> Batch:
 def build_learner(
     config: TrainerConfig, model: TransformerConfig, world: World, loader: Loader, *, initialise: bool = True
 ) -> Learner:
-    """Build this rank's learner; without ``initialise`` its weights have no values yet."""
-    measure_losses(config.losses, model, cp=config.parallel.cp)  # also if no plan has tried them
+    """Build this rank's learner from the options; without ``initialise`` its weights have no values yet."""
+    measure_losses(
+        config.losses, model, cp=config.parallel.cp
+    )  # a trial, so that a bad custom loss fails now
     learner = Learner(
         ParallelModel(
             model,

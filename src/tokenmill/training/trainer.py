@@ -1,20 +1,24 @@
-"""Trains a decoder on token shards with a gang of ranks, in any parallel layout.
+"""The pretraining job: trains a decoder on token shards with a gang of ranks, in any parallel layout.
 
-This is the entry of the pretraining job. The decorators of ``run`` let a plan check the job, estimate its
-cost and connect its inputs and outputs without importing torch. ``training_loop`` does the training.
+This module declares the job, so that ``tokenmill plan`` can check it without importing torch.
+``trainer_config`` has the options, and ``training_loop`` does the training.
 
-inputs   one or more inputs of token shards (``mixture`` names them), one of held-out shards;
-         checkpoint  optional: the model to start from, with its architecture and context length
-         size        optional: values for the options that the recipe does not name (``planning/sizing.py``)
-         weights     optional: fitted shares, in place of those in ``mixture`` (``mixing/weights.py``)
-outputs  checkpoint/…  the files of the last checkpoint
-         ema/…  with ``ema_decay``, the moving average of the weights as a checkpoint
-         initial/…  with ``keep_initial``, the weights of step 0 as a checkpoint
-         metrics/metrics.jsonl  a line per logged step
+The option ``mixture`` maps each source of tokens to its share, as in ``{web: 0.8, code/python: 0.2}``. A
+source is an input of the job, or one folder of an input, which is written ``INPUT/FOLDER``.
+
+inputs   the token shards that ``mixture`` names, and optionally:
+         heldout      token shards for the held-out loss; ``compared_heldout`` may name more such inputs
+         checkpoint   the model to start from, with its architecture and context length
+         size         options that an earlier job has chosen, such as the model (``planning/sizing.py``)
+         weights      shares that an earlier job has fitted for the mixture (``mixture_weights.py``)
+outputs  checkpoint   the last checkpoint
+         checkpoints  those that ``keep_checkpoints_every_steps`` keeps
+         metrics      ``metrics.jsonl``, with a line per logged step
+         ema          with ``ema_decay``, the moving average of the weights as a checkpoint
+         initial      with ``keep_initial``, the weights of step 0 as a checkpoint
 """
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from tokenmill.executors.planning.estimate import (
@@ -30,11 +34,11 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.training.checkpointing.previous_run import continued_step
-from tokenmill.training.mixture_weights import INPUT as WEIGHTS
+from tokenmill.training.mixture_weights import INPUT as WEIGHTS_INPUT
 from tokenmill.training.mixture_weights import weighted
 from tokenmill.training.planning.checks import check_training
 from tokenmill.training.planning.estimate import estimate_training
-from tokenmill.training.planning.sizing import INPUT as SIZE
+from tokenmill.training.planning.sizing import INPUT as SIZE_INPUT
 from tokenmill.training.planning.sizing import sized
 from tokenmill.training.samples.sources import folders_as_inputs, list_divided, with_folders
 from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT, TrainerConfig
@@ -42,46 +46,52 @@ from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT, Traine
 __all__ = ["ports_of_training", "run"]
 
 
-def ports_of_training(config: TrainerConfig) -> Ports:
-    """Inputs and outputs of a training."""
-    needs = tuple(config.mixture)
-    gives: tuple[str, ...] = ("checkpoint", "checkpoints", "metrics")
+def ports_of_training(
+    config: TrainerConfig, *, allow_folders: bool = False, allow_weights: bool = False
+) -> Ports:
+    """Return the inputs and outputs of ``run``, or of another job that calls the training loop.
+
+    Args:
+        config: the training options.
+        allow_folders: the job accepts ``INPUT/FOLDER`` as a source.
+        allow_weights: the job accepts the input ``weights``.
+    """
+    required = list(config.mixture)
+    optional = []
+    if allow_folders:
+        # The source "a/b" is either a folder of the input "a", or an input with that whole name. So both
+        # inputs are optional here, and `check_with_folders` finds out which one is needed.
+        required = [source for source in config.mixture if "/" not in source]
+        optional = [name for name in token_inputs(vars(config)) if name not in required]
+    optional += [config.heldout_input, "checkpoint", SIZE_INPUT, *config.compared_heldout]
+    if allow_weights:
+        optional.append(WEIGHTS_INPUT)
+
+    outputs = ["checkpoint", "checkpoints", "metrics"]
     if config.ema_decay:
-        gives += (EMA_OUTPUT,)
+        outputs.append(EMA_OUTPUT)
     if config.keep_initial:
-        gives += (INITIAL_OUTPUT,)
-    takes = (config.heldout_input, "checkpoint", SIZE, *config.compared_heldout)
-    return Ports(needs=needs, takes=takes, gives=gives, packages=("torch",))
-
-
-def build_folder_ports(config: TrainerConfig) -> Ports:
-    """Return the inputs and outputs of a training whose mixture may name ``INPUT/FOLDER``."""
-    training = ports_of_training(config)
-    # An input may have a slash in its own name, so only the checker can tell which of the two is needed.
-    needs = tuple(name for name in config.mixture if "/" not in name)
-    either = [name for name in token_inputs(vars(config)) if name not in needs]
-    return replace(training, needs=needs, takes=(*either, *training.takes))
-
-
-def _ports(config: TrainerConfig) -> Ports:
-    """Return the inputs and outputs of ``run``, which also accepts fitted shares of the mixture."""
-    training = build_folder_ports(config)
-    return replace(training, takes=(*training.takes, WEIGHTS))
+        outputs.append(INITIAL_OUTPUT)
+    return Ports(needs=tuple(required), takes=tuple(optional), gives=tuple(outputs), packages=("torch",))
 
 
 def check_with_folders(config: TrainerConfig, request: EstimateRequest, key: str = "config") -> Findings:
-    """Call ``check_training`` for a mixture that may name ``INPUT/FOLDER``."""
+    """Find the job's mistakes before it is submitted, treating each ``INPUT/FOLDER`` as an input.
+
+    ``request`` describes the job and its inputs. ``key`` is the path of ``config`` in the job, for messages.
+    """
     return check_training(config, with_folders(request, config.mixture, key), key=key)
 
 
 def estimate_with_folders(
     config: TrainerConfig, request: EstimateRequest, key: str = "config"
 ) -> JobEstimate:
-    """Call ``estimate_training`` for a mixture that may name ``INPUT/FOLDER``."""
+    """Predict the job's time and memory. The arguments are those of ``check_with_folders``."""
     return estimate_training(config, with_folders(request, config.mixture, key), key=key)
 
 
 def _list_compiler_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the modules of ``torch.compile`` if the job uses it, so that a worker can import them early."""
     if config.get("parallel", {}).get("compile"):
         return ("torch._dynamo", "torch._inductor.compile_fx", "functorch.compile")
     return ()
@@ -89,9 +99,9 @@ def _list_compiler_modules(config: Mapping[str, Any]) -> tuple[str, ...]:
 
 @role("pretraining")
 @checker(check_with_folders)
-@continues(continued_step)
+@continues(continued_step)  # finds the step from which the job would resume after a change of its options
 @estimator(estimate_with_folders)
-@ports(_ports)
+@ports(lambda config: ports_of_training(config, allow_folders=True, allow_weights=True))
 @Preloads(("tokenmill.training.training_loop",), list_modules=_list_compiler_modules)
 def run(config: TrainerConfig, task: Task) -> None:
     """Pretrain a model, or resume a stopped training. Every rank runs this function.
@@ -107,6 +117,8 @@ def run(config: TrainerConfig, task: Task) -> None:
     task.report_phase("loading torch")
     from tokenmill.training.training_loop import train  # torch takes seconds to import; plans skip it
 
-    # Make each INPUT/FOLDER of the mixture an input, and complete the config from `size` and `weights`.
-    with folders_as_inputs(task, list_divided(config.mixture)), weighted(sized(config, task), task) as whole:
-        train(whole, task)
+    inputs_with_folders = list_divided(config.mixture)
+    with folders_as_inputs(task, inputs_with_folders):
+        sized_config = sized(config, task)  # applies the input `size`
+        with weighted(sized_config, task) as final_config:  # applies the input `weights`
+            train(final_config, task)

@@ -129,7 +129,7 @@ class TrainingState:
 
     def _restore(self) -> int:
         """Resume from the newest checkpoint, if the training has any; return the steps that are done."""
-        state = self.checkpointer.restore(self._learner.held())
+        state = self.checkpointer.restore(self._learner.checkpoint_tensors())
         return self._initialise() if state is None else self.restore_counters(state)
 
     def restore_counters(self, state: State) -> int:
@@ -146,7 +146,7 @@ class TrainingState:
 
     def _set_schedules(self, batches: BatchSchedule) -> None:
         self.batches = batches
-        self._learner.follow(batches, self._config.learning_rates(batches))
+        self._learner.set_schedules(batches, self._config.learning_rates(batches))
         self.checkpointer.set_last_stable_step(self._config.find_last_stable_step(batches))
 
     def _initialise(self) -> int:
@@ -171,7 +171,7 @@ class TrainingState:
         opened = tensor_files.open_pieces(pieces)
         if previous is not None:
             self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
-        held = self._learner.held()
+        held = self._learner.checkpoint_tensors()
         if self._config.start == "state":
             return self._record_start(self._branch(opened, held), opened.url)
         check_places(opened)
@@ -191,7 +191,7 @@ class TrainingState:
     def _keep_initial(self, pieces: Sequence[Piece]) -> None:
         """Write the weights of the input ``checkpoint``, or else those that the model has been given."""
         if pieces:
-            load_weights(tensor_files.open_pieces(pieces), self._learner.held())
+            load_weights(tensor_files.open_pieces(pieces), self._learner.checkpoint_tensors())
         write_initial(self._task, self._learner, self.identity)
 
     def _record_start(self, step: int, url: str) -> int:
@@ -228,7 +228,7 @@ class TrainingState:
         check_continuation(opened.state, opened.url, self._config)
         self.is_branched = True
         self._ancestors = ancestors
-        state = self.checkpointer.branch(opened, self._learner.held())
+        state = self.checkpointer.branch(opened, self._learner.checkpoint_tensors())
         if self._task.rank == 0:
             self.checkpointer.metrics = inherit_records(self._task, opened.url, state.step)
         before = state.extra["config"]

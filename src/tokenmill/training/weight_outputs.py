@@ -29,7 +29,7 @@ def write_initial(task: Task, learner: Learner, identity: RunIdentity) -> None:
         identity: the training.
     """
     with task.doing("result", "the output of the initial weights"):
-        weights = [item for item in learner.held() if item.name.startswith("model.")]
+        weights = [item for item in learner.checkpoint_tensors() if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, INITIAL_OUTPUT)
         _write(folder, weights, identity.build_state(0, 0, {}), identity, learner.model.layout.everyone)
 
@@ -46,7 +46,7 @@ def publish_ema(task: Task, learner: Learner, identity: RunIdentity, last_url: s
     if learner.average is None:
         return
     with task.doing("result", "the output of the moving average"):
-        held = learner.held()
+        held = learner.checkpoint_tensors()
         if not learner.average.num_updates:  # every step was skipped
             held = [item for item in held if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, EMA_OUTPUT)

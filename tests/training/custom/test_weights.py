@@ -232,7 +232,7 @@ def test_an_edit_of_no_parameter_is_refused(tmp_path, inputs):
 @pytest.mark.parametrize("applies_to", ["all", "hidden_matrices"])
 def test_the_plan_counts_the_ema_and_the_second_iterate(applies_to):
     config = config_of(optimizer=FREE["optimizer"] | {"applies_to": applies_to}, ema_decay=0.9)
-    held = build_learner(config, MODEL, one_world(), None).held()
+    held = build_learner(config, MODEL, one_world(), None).checkpoint_tensors()
     [stage] = memory_of(build_spec(config, MODEL, is_gpu=False).layout(1, is_gpu=False))
     assert stage.memory.optimizer == sum(each.values.nbytes for each in held if "optimizer." in each.name)
 

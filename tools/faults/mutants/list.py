@@ -101,8 +101,8 @@ MUTANTS = (
     Mutant(
         name="the order of the data depends on the data parallel ranks",
         file="training/learner.py",
-        old="self._skipped_samples + samples.first_sample + dp.rank * per_rank",
-        new="self._skipped_samples + samples.first_sample * dp.size + dp.rank * per_rank",
+        old="self._sample_offset + samples.first_sample + dp.rank * per_rank",
+        new="self._sample_offset + samples.first_sample * dp.size + dp.rank * per_rank",
         tests=_parity("llama tied-dp"),
     ),
 )

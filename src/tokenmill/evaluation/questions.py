@@ -1,0 +1,213 @@
+"""Reads the questions of one shard, and checks that they fit the evaluation's options and model."""
+
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
+
+from tokenmill.errors import ConfigError
+from tokenmill.evaluation.backend import ModelBackend, Question
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.grading.answers import PYTHON, check_judge
+from tokenmill.evaluation.grading.replies import opened_reasoning
+from tokenmill.evaluation.grading.sandbox import Sandbox
+from tokenmill.evaluation.results import duplicate_item_error
+from tokenmill.evaluation.scoring import HeldoutText, question_ids
+from tokenmill.evaluation.tasks.continuations import build_continuations
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
+from tokenmill.evaluation.tasks.core_items import check_core_model
+from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.evaluation.tasks.texts import read_texts
+from tokenmill.inference.trained_prompt import warn_of_missing_tools, warn_of_unused
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.messages import Chat
+from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.shards import open_shards
+
+__all__: list[str] = []
+
+T = TypeVar("T")
+
+
+def read_questions(config: EvaluateConfig, task: Task, manager: TaskManager) -> list[Question]:
+    """Return the shard's questions of all kinds, and report the warnings about their rows."""
+    heldout = _read_heldout(config, task, "heldout")
+    questions = [
+        *read_items(config, task, manager),
+        *_select_shard(task, "heldout", itertools.islice(heldout, config.max_heldout_documents or None)),
+        *_select_shard(task, "passages", _build_continuations(config, task, manager.warnings)),
+        *_read_texts(config, task, manager.warnings),
+    ]
+    for warning in manager.warnings:
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of the rows of {task.job.name}", warning, kind="warning")
+    return questions
+
+
+def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
+    """Task manager for a job's config and inputs."""
+    return TaskManager(
+        config.suite,
+        config.formats,
+        config.asks,
+        task.inputs("tasks"),
+        task.inputs("shots"),
+        config.conversations,
+    )
+
+
+def read_items(config: EvaluateConfig, task: Task, asker: TaskManager) -> Iterator[Question]:
+    """Items and problems of a shard."""
+    files = (asker.read(piece, config.max_items) for piece in task.inputs("items"))
+    return _select_shard(task, "items", itertools.chain.from_iterable(files))
+
+
+def _read_texts(config: EvaluateConfig, task: Task, warnings: list[str]) -> Iterator[HeldoutText]:
+    pieces = task.inputs("texts")
+    if not pieces:
+        return
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    options = config.conversations or ConversationsConfig()
+    texts = read_texts(pieces, options, config.max_items, warnings.append)
+    for name, text_id, text in _select_shard(task, "texts", texts):
+        if ids := tokenizer.encode(text):
+            yield HeldoutText(task=name, id=text_id, ids=tuple(ids))
+
+
+def _read_heldout(config: EvaluateConfig, task: Task, input_name: str) -> Iterator[HeldoutText]:
+    """Yield the documents of an input's token shards, without their begin and end tokens."""
+    pieces = [piece for piece in task.inputs(input_name) if piece.start == 0]
+    if not pieces:
+        return
+    if config.endpoint is not None:
+        raise ConfigError(
+            "held-out tokens need a checkpoint",
+            where=f"inputs.{input_name}",
+            fix="leave it out with an endpoint",
+        )
+    tokenizer = load_tokenizer(task.inputs("tokenizer"))
+    shards = open_shards([piece.url for piece in pieces], tokenizer_sha256=tokenizer.sha256)
+    file_indices = {piece.url: piece.file_index for piece in pieces}
+    documents = (
+        (f"{file_indices[shard.url]}:{index}", tuple(shard.document(index)[:-1].tolist()))
+        for shard in shards
+        for index in range(len(shard))
+    )
+    begin = tokenizer.special.begin  # scoring prepends these ids itself
+    yield from (
+        HeldoutText(task="heldout", id=name, ids=stripped)
+        for name, ids in documents
+        if (stripped := ids[len(begin) :] if ids[: len(begin)] == begin else ids)
+    )
+
+
+def _build_continuations(config: EvaluateConfig, task: Task, warnings: list[str]) -> list[Item]:
+    if "passages" not in task.job.inputs:
+        return []
+    documents = {text.id: text.ids for text in _read_heldout(config, task, "passages")}
+    decode = load_tokenizer(task.inputs("tokenizer")).decode
+    items = build_continuations(documents, decode, config.num_continuations)
+    if not items:
+        warnings.append("the held-out text is too short for the task continuation; hold out more documents")
+    return items
+
+
+def _select_shard(task: Task, name: str, records: Iterable[T]) -> Iterator[T]:
+    """This shard's records: all of a split input, a strided slice of an unsplit one."""
+    sharding, index, count = task.job.sharding, task.shard.index, task.num_shards
+    if sharding.mode == "pieces" and name == (sharding.over or next(iter(task.job.inputs), "")):
+        return iter(records)
+    if sharding.each:  # every folder gets the same partition
+        count = sharding.count if sharding.mode == "count" else 1
+    return itertools.islice(records, index % count, None, count)
+
+
+def check_questions(questions: Sequence[Question], config: EvaluateConfig) -> None:
+    """Validate questions and config up front, rather than fail after hours.
+
+    Raises:
+        ConfigError: the generation options or a judge are invalid.
+        InputError: two questions of a task have one id.
+    """
+    config.writing.check()
+    if config.as_chat and config.endpoint is not None:
+        raise ConfigError(
+            "as_chat is for checkpoints", where="as_chat", fix="set endpoint.api=chat, which has no choices"
+        )
+    is_chat = config.endpoint.api == "chat" if config.endpoint else config.as_chat or config.writing.as_chat
+    has_chats = any(isinstance(question, Problem) and question.chat for question in questions)
+    if has_chats and config.endpoint is not None and not is_chat:
+        raise ConfigError(
+            "conversations need a chat API",
+            where="endpoint.api",
+            fix="set endpoint.api=chat, or send plain prompts: conversations.as_chat=false",
+        )
+    if config.writing.chat_template_kwargs and not (is_chat or has_chats):
+        raise ConfigError(
+            "no chat template is used",
+            where="writing.chat_template_kwargs",
+            fix="set endpoint.api=chat" if config.endpoint else "set as_chat=true",
+        )
+    if any(isinstance(question, Item) and question.span for question in questions):
+        check_core_model(as_chat=config.as_chat, has_endpoint=config.endpoint is not None)
+    seen: set[tuple[str, str]] = set()
+    for question in questions:
+        if (question.task, question.id) in seen:
+            raise duplicate_item_error({"task": question.task, "id": question.id})
+        seen.add((question.task, question.id))
+    _check_judges(
+        {one.judge for one in questions if isinstance(one, Problem) and not one.checks_calls}, config
+    )
+
+
+def _check_judges(judges: set[str], config: EvaluateConfig) -> None:
+    if REWARD in judges and config.writing.reward is None:
+        raise ConfigError(
+            "the judge reward has no function",
+            where="writing.reward",
+            fix="--judge MODULE.FUNCTION, or in a job's config writing.reward={function: MODULE.FUNCTION}",
+        )
+    sandbox = Sandbox(config.writing.sandbox)
+    for judge in judges - {REWARD}:
+        check_judge(judge, sandbox)
+        if judge == PYTHON:
+            sandbox.find_isolation()
+
+
+def warn_of_template(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
+    """Warn of options that the template ignores, of an unused trained prompt, and of choices in reasoning."""
+    tokenizer = backend.tokenizer
+    if tokenizer is None:
+        return
+    for name in backend.writing.chat_template_kwargs or ():
+        if name not in tokenizer.special.chat_template:
+            task.log.warning("writing.chat_template_kwargs: the model's chat template does not read %s", name)
+    if backend.engine is not None:
+        given = PromptDefaults(options=backend.writing.chat_template_kwargs or {})
+        chats = [one.chat for one in questions if isinstance(one, Problem) and one.chat]
+        if backend.writing.as_chat and len(chats) < len(questions):
+            chats.append(Chat(()))  # a benchmark's question has no system message
+        warn_of_missing_tools(task, backend.engine.state, chats)
+        if not backend.writing.trained_prompt:
+            warn_of_unused(task, backend.engine.state, map(given.apply, chats), "writing.trained_prompt")
+    has_choices = backend.as_chat and any(isinstance(one, Item) for one in questions)
+    if has_choices and opened_reasoning(tokenizer.decode(question_ids(tokenizer, "?", as_chat=True))):
+        task.log.warning(
+            "the chat template opens the reasoning, so choices are scored as its first words. Set "
+            "asks={'*': {formulation: generative}}, or replace as_chat with writing.as_chat"
+        )
+
+
+def warn_of_server_defaults(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
+    """Warn if an endpoint generates with sampling options that the evaluation has not asked for."""
+    if backend.endpoint is None or not any(isinstance(one, Problem) for one in questions):
+        return
+    if defaults := backend.endpoint.find_applied_defaults(backend.writing.sampling):
+        listed = ", ".join(f"{key} {value}" for key, value in defaults.items())
+        warning = (
+            f"the endpoint generates with its own {listed}, so scores may differ from those of the model "
+            "itself; start tokenmill serve with --no-generation-config"
+        )
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of the endpoint of {task.job.name}", warning, kind="warning")

@@ -1,0 +1,93 @@
+"""Builds the header of a shard's details. ``headers`` merges such headers, without importing torch."""
+
+import dataclasses
+from typing import Any
+
+from tokenmill import __version__
+from tokenmill.config.values import plain
+from tokenmill.evaluation.backend import ModelBackend
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.headers import dump_journal_key
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
+from tokenmill.evaluation.metrics import Record
+from tokenmill.evaluation.results import DETAILS_VERSION
+from tokenmill.evaluation.tasks.core import CORE_TASKS
+from tokenmill.evaluation.tasks.manager import TaskManager
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.endpoint.fields import identify_endpoint
+
+__all__: list[str] = []
+
+_PLACEMENT = (
+    "device",
+    "compile",
+    "cuda_graphs",
+    "triton",
+    "plain",
+    "check_first_step",
+    "batch_tokens",
+    "cache_tokens",
+    "num_threads",
+    "tp",
+    "pp",
+)
+"""Engine fields that only affect execution: results depend on them only through rounding."""
+
+
+def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager) -> Record:
+    """Return the first record of the details, which identifies the model, options and benchmarks."""
+    return {
+        "kind": "header",
+        "version": DETAILS_VERSION,
+        "code_version": __version__,
+        "config": _describe_config(config, panel),
+        **({} if panel.engine is None else {"device": panel.engine.stage.device.type}),
+        "model": panel.model,
+        "tokenizer": panel.tokenizer_info,
+        **({"sources": dict(asker.sources)} if asker.sources else {}),
+        "groups": {name: list(members) for name, members in asker.suite.groups.items()},
+        "metrics": {
+            name: asker.metric_of(name)
+            for name in asker.benchmarks
+            if name not in CORE_TASKS or name in asker.suite.metrics  # older headers lack these keys
+        }
+        | asker.conversation_metrics,
+    }
+
+
+def _describe_config(config: EvaluateConfig, backend: ModelBackend) -> dict[str, Any]:
+    """Return the options on which the answers depend.
+
+    Options that older releases lacked are omitted at their defaults, so that their journals stay valid.
+    """
+    values: dict[str, Any] = dataclasses.asdict(config)
+    values["engine"] = {key: value for key, value in values["engine"].items() if key not in _PLACEMENT}
+    for key in ("weights", "packed_gguf", "cache_dtype"):  # older headers lack these keys
+        if values["engine"][key] == getattr(EngineConfig, key):
+            del values["engine"][key]
+    for key in ("max_new_tokens", "chat_template_kwargs", "reward", "trained_prompt"):  # and these
+        if not values["writing"][key]:
+            del values["writing"][key]
+    if config.writing.max_refused_share == MAX_REFUSED_SHARE:
+        del values["writing"]["max_refused_share"]
+    if config.num_continuations == EvaluateConfig.num_continuations:
+        del values["num_continuations"]
+    if config.conversations is None:
+        del values["conversations"]
+    elif not config.conversations.tool_calls:
+        del values["conversations"]["tool_calls"]
+    values["writing"]["sampling"] = plain(config.writing.sampling)  # without added fields at their default
+    if backend.engine is not None:
+        values["engine"]["dtype"] = backend.engine.config.dtype
+    elif config.engine.dtype == "auto":  # unused with an endpoint, and as in older headers
+        values["engine"]["dtype"] = "float32"
+    if config.endpoint is not None:
+        values["endpoint"] = identify_endpoint(config.endpoint)
+    return values
+
+
+def make_journal_key(header: Record) -> bytes:
+    """Return the key under which answers can be reused. It omits the device cpu, as older journals do."""
+    return dump_journal_key(
+        {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
+    )

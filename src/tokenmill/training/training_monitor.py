@@ -1,0 +1,143 @@
+"""Measures a training run, and reports on it.
+
+A record has the metrics of a logged step, and goes to the log, the checkpoints and the trackers. A point goes
+to the curves of the run, and every step has one.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.telemetry import Tracker
+from tokenmill.training.learner import Learner, StepResult
+from tokenmill.training.monitoring.heldout import heldout_note
+from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
+from tokenmill.training.monitoring.step_log import StepLog
+from tokenmill.training.monitoring.watch import Watch
+from tokenmill.training.samples.epochs import report_epochs
+from tokenmill.training.step_clock import TimeLeft
+from tokenmill.training.tracking.tracked_job import TrackedJob
+from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.training_data import TrainingData
+from tokenmill.training.training_state import TrainingState
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingMonitor:
+    """The measurements and reports of one rank. All ranks call the methods that measure together."""
+
+    config: TrainerConfig
+    task: Task
+    data: TrainingData
+    learner: Learner
+    state: TrainingState
+    watch: Watch
+    log: StepLog
+    trackers: TrackedJob
+    """Those that the recipe names, such as W&B."""
+    custom_tracker: Tracker
+    """The one that the caller of ``train`` has passed."""
+    time_left: TimeLeft = field(default_factory=TimeLeft)
+
+    def measure_start(self, step: int) -> None:
+        """Measure the held-out losses that the end is compared with, and begin the held-out curve."""
+        loss = self.state.bigram_start.measure_initialized() if step == 0 else None
+        self.state.comparison.measure_before(step)
+        if self.state.comparison.first:
+            first_step, first_loss = self.state.comparison.first
+            if first_step == step:
+                loss = first_loss
+        if loss is not None:
+            point = {"consumed_tokens": self.state.batches.consumed_tokens(step), "heldout_loss": loss}
+            self.watch.status.add_point(step, point)
+
+    def measure_heldout(self, step: int) -> dict[str, Any]:
+        """Return the held-out losses after a step, as fields of its record."""
+        with (
+            self.task.doing("evaluation", f"the evaluation after step {step}"),
+            self.watch.status.timing("evaluation"),
+            self.learner.weights.evaluating(),
+        ):
+            fields = measure_heldout(self.config, step, self.learner, self.data)
+            return fields | self.state.comparison.measure_curves() | self.state.bigram_start.list_fields(step)
+
+    def count_step(self, step: int, result: StepResult, seconds: float) -> None:
+        """Add a step to the throughput, and warn of a skipped step or of slow ranks."""
+        if result.verdict == "skip" and self.task.rank == 0:
+            self.task.log.warning("step %d skipped: %s", step, result.skip_reason)
+        num_sequences = 0 if result.is_left_out else self.state.batches.step(step).batch_size
+        num_tokens = num_sequences * self.config.seq_len
+        self.log.count_step(num_tokens, seconds, result.document_lengths)
+        self.watch.end_step(step, loss=result.loss, num_tokens=num_tokens, seconds=seconds)
+        self.watch.compare_ranks(step, result.own_seconds)
+
+    def log_step(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> None:
+        """Add a step's point. Write its record too, if one is due or if something was measured."""
+        record = {}
+        if measured or is_logged(self.config, self.task, self.data, step):
+            record = self._write_record(step, result, measured)
+        self.add_point(step, result, record)
+
+    def _write_record(self, step: int, result: StepResult, measured: Mapping[str, Any]) -> dict[str, Any]:
+        """Log a step's metrics and return them. Rank 0 also passes them to the checkpointer and trackers."""
+        place = {"step": step, "consumed_tokens": self.state.batches.consumed_tokens(step)}
+        record = self.log.log_step({**place, **step_fields(self.config, step, result), **measured})
+        if self.task.rank == 0:
+            self.state.checkpointer.metrics.append(record)
+            self.trackers.log(record, step=step)
+            scalars = {key: value for key, value in record.items() if isinstance(value, (int, float))}
+            self.custom_tracker.log(scalars, step=step)
+        return record
+
+    def add_point(self, step: int, result: StepResult, record: Mapping[str, Any]) -> None:
+        """Add a step to the curves, also one that is not logged: a spike may last for a single step."""
+        point = {
+            **self._locate(step),
+            "loss": None if result.is_left_out else result.loss,
+            "gradient_norm": None if result.is_left_out else result.gradient_norm,
+            "learning_rate": result.learning_rate,
+        }
+        self.watch.status.add_point(step, {**record, **point})
+
+    def _locate(self, step: int) -> dict[str, int]:
+        """Return a step's position in the data."""
+        return {
+            "consumed_tokens": self.state.batches.consumed_tokens(step),
+            "first_sample": self.learner.samples_of(step).start,
+        }
+
+    def report_progress(self, step: int, loss: float) -> None:
+        """Report progress and remaining time every few seconds."""
+        num_steps = self.config.num_steps
+        consumed = self.state.batches.consumed_tokens
+        left_seconds = self.time_left.after_step(consumed(step), consumed(num_steps))
+        self.watch.status.report(f"step {step} of {num_steps}, loss {loss:.3f}", left_seconds=left_seconds)
+
+    def log_divergence(self, step: int) -> None:
+        """Add the point of the step that ends the run, which is the one that its user will search for."""
+        self.watch.status.add_point(step, {**self._locate(step), "loss": self.learner.last_loss})
+
+    def log_hook(self, step: int, metrics: Mapping[str, Any]) -> None:
+        """Add the hook's metrics to the trackers and the curves."""
+        self.trackers.log(metrics, step=step)
+        self.watch.status.add_point(step, {**metrics, "consumed_tokens": self.learner.model.consumed_tokens})
+
+    def alert_spike(self, step: int, loss: float, *, back_to: int, next_sample: int) -> None:
+        """Alert the user to a loss spike; ``back_to`` is the step of the restored checkpoint, or 0."""
+        if self.task.rank == 0:
+            what = f"back to step {back_to}" if back_to else "skipped, as there is no checkpoint yet"
+            text = f"step {step}: loss {loss:.4f} is a spike: {what}"
+            key = f"{self.task.job_url.rpartition('/')[2]}/{next_sample}"  # a replay meets the same samples
+            self.task.alert("loss_spike", text, key=key, step=step, loss=loss, back_to=back_to)
+
+    def report_totals(self) -> None:
+        """Add the totals of a finished run to the job's report and counters."""
+        report_epochs(self.task, self.config.num_steps, self.data.source_tokens)
+        if note := heldout_note(self.config, self.task, self.data):
+            self.task.report.note("Held-out text", note)
+        self.task.counters.add("model_parameters", self.data.model.num_parameters)
+        self.task.counters.add("train_steps", self.config.num_steps)
+        self.task.counters.add("train_tokens", self.state.batches.consumed_tokens(self.config.num_steps))
