@@ -125,7 +125,7 @@ def trace(world: World, urls: Sequence[str], config: TrainerConfig, num_steps: i
     subject = learner(world, urls, config)
     losses, norms, valid_here = [], [], []
     first: dict[str, Tensor] = {}
-    batches = vars(Learner)["_batches"]
+    batches = vars(Learner)["_read_microbatches"]
     for step in range(1, num_steps + 1):
         valid_here.append(sum(batch.num_valid for batch in batches(subject, step)))
         result = subject.learn(step)

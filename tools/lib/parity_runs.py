@@ -279,7 +279,7 @@ def train(
 def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
     losses, norms, valid_here = [], [], []
     first: list[Piece] = []
-    batches = vars(Learner)["_batches"]
+    batches = vars(Learner)["_read_microbatches"]
     for step in range(1, num_steps + 1):
         valid_here.append(sum(batch.num_valid for batch in batches(learner, step)))
         result = learner.learn(step, overlap=overlap)
