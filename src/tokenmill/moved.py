@@ -123,7 +123,8 @@ class _Loader(SourceFileLoader):
         for old, (_, new) in NAMES[self.name].items():
             if "." in old:
                 cls, method = new.split(".")
-                setattr(getattr(module, cls), old.split(".")[1], vars(getattr(module, cls))[method])
+                owner = next(base for base in getattr(module, cls).__mro__ if method in vars(base))
+                setattr(getattr(module, cls), old.split(".")[1], vars(owner)[method])
 
 
 class Finder:

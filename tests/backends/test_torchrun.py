@@ -21,7 +21,8 @@ from tokenmill.backends.torchrun import TorchrunExecutor, serve
 from tokenmill.errors import GangError, WorldError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import EXIT_STOPPED, TorchrunRank, torchrun_rank
+from tokenmill.executors.task_process import TorchrunRank, torchrun_rank
+from tokenmill.executors.worker import EXIT_STOPPED
 from tokenmill.run_folder.jobs.job import Recipe
 
 VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK")

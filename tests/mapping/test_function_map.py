@@ -202,7 +202,7 @@ def test_a_mistake_writes_nothing(items, options, message):
 
 @pytest.mark.not_quick
 def test_the_peak_memory_includes_the_child(monkeypatch):
-    monkeypatch.setattr("tokenmill.executors.attempt.peak_rss_bytes", lambda: 0)
+    monkeypatch.setattr("tokenmill.executors.attempt_end.peak_rss_bytes", lambda: 0)
     run_map(lambda size: len(b"x" * size), [50 << 20])
     assert read_attempts(Path("run").absolute(), "map")[0]["max_rss_bytes"] > 50 << 20
 

@@ -8,7 +8,7 @@ import time
 import types
 from dataclasses import dataclass
 
-from tokenmill.executors import attempt
+from tokenmill.executors import attempt_end
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.run_folder.jobs.job import Task
 
@@ -43,7 +43,7 @@ def run(config: Config, task: Task) -> None:
         sys.exit(3)
     if config.fault == "raises":
         raise ValueError("the cause")
-    attempt.MAX_CLEANUP_SECONDS = 0.01
+    attempt_end.MAX_CLEANUP_SECONDS = 0.01
     try:
         if config.fault == "unknown cleanup":
             raise ValueError("the cause")

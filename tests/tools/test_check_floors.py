@@ -158,7 +158,7 @@ KEPT = {
     },
     "lean": {"training/a.py": "import json\nimport numpy\nimport torch\nfrom safetensors import x\n"},
     "torch": {"models/a.py": "import torch\n"},
-    "environment": {"executors/worker.py": "import os\nx = os.environ['A']\n"},
+    "environment": {"executors/task_process.py": "import os\nx = os.environ['A']\n"},
     "environment, another's": {"cli.py": "import pty\nx = pty.environ\n"},
     "file_lines": {
         "cli.py": '"""Words.\n' + "more\n" * 500 + '"""\n' + "# comment\n\n" * 300 + "x = 1\n" * 400

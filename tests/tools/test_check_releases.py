@@ -104,7 +104,14 @@ def test_a_clone_checks_itself(tmp_path):
 
 BREAKS = {
     "name": ("0.1", "offers", "moved.txt", "cli.keeping:gc cli.gc:gc\n", "", "cli.keeping.gc: is gone"),
-    "format": ("0.1", "documents", "run_folder/ledger.py", "(1, FORMAT)", "(FORMAT,)", "another version"),
+    "format": (
+        "0.1",
+        "documents",
+        "run_folder/job_records.py",
+        "(1, FORMAT)",
+        "(FORMAT,)",
+        "another version",
+    ),
     "frozen": ("0.4", "frozen-update", "run_folder/files/versions.py", '"0.1.0"', '"0"', "NOT 0.4"),
 }
 

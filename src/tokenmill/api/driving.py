@@ -69,8 +69,9 @@ from tokenmill.api.used_weights import print_commits
 from tokenmill.backends.controllers import check_kind, hand_over, leave_gate
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
+from tokenmill.base import environment
 from tokenmill.errors import ConfigError, JobError, StorageError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
@@ -327,7 +328,7 @@ def _show_dry_run(
     run: RecipeRun, manner: RunMode, executor: Executor, telling: NotifyOptions, output: Output
 ) -> None:
     if not run.is_recorded:
-        check_targets(run.run_dir, telling, executor, worker.redactor() | recipe_redactor(run.recipe))
+        check_targets(run.run_dir, telling, executor, task_process.redactor() | recipe_redactor(run.recipe))
     is_brief = output.is_brief(details=manner.details)
     view = PlanView(has_details=not is_brief, has_one_script=is_brief, has_all_scripts=manner.details)
     show_plan(output, run.recipe, run.run_dir, executor, manner.hardware, view)
@@ -387,7 +388,7 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     if ExecutorAdapter(executor).site:  # the tasks of other executors inherit this environment
         files = with_user_secrets(files, site)
     secrets.check(files, must_exist=not executor.queues)
-    return replace(recipe, secrets=files, webhooks=describe_webhooks(site.notify, worker.variables()))
+    return replace(recipe, secrets=files, webhooks=describe_webhooks(site.notify, environment.variables()))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -412,11 +413,13 @@ def drive_run(
     """Drive a run with progress on stderr; the report is written even if a job failed."""
     confirm_run(run_dir)
     targets = [*(telling.notify or ()), *site_of(work.executor).notify]
-    work = replace(work, recipe=replace(work.recipe, webhooks=describe_webhooks(targets, worker.variables())))
+    work = replace(
+        work, recipe=replace(work.recipe, webhooks=describe_webhooks(targets, environment.variables()))
+    )
     declared = recipe_redactor(work.recipe, targets)
     hide_in_streams(declared.text)
     work = replace(work, command=work.command or read_moved_command(run_dir))
-    redactor = worker.redactor() | declared
+    redactor = task_process.redactor() | declared
     try:
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
             _drive_and_report(work, run_dir, placement, notifier, output)

@@ -28,7 +28,7 @@ from tokenmill.executors.sites import command_line
 from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import DefaultSite, Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
-from tokenmill.executors.worker import redactor
+from tokenmill.executors.task_process import redactor
 from tokenmill.inputs.named_files import load_hardware, named_files
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site

@@ -9,7 +9,8 @@ from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import install_secrets, work
+from tokenmill.executors.task_process import install_secrets
+from tokenmill.executors.worker import work
 from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["LocalExecutor"]

@@ -32,20 +32,15 @@ from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import GpuIds, GpuPool
 from tokenmill.executors.main_module import start_process
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import (
-    EXIT_DONE,
-    EXIT_FAILED,
-    EXIT_STOPPED,
-    check_version,
+from tokenmill.executors.task_process import (
     collect_less_often,
     install_secrets,
     log_to_stdout,
     redirect_output,
-    report_error,
     show_gpus,
     watch_parent,
-    work,
 )
+from tokenmill.executors.worker import EXIT_DONE, EXIT_FAILED, EXIT_STOPPED, check_version, report_error, work
 from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.leases import is_running

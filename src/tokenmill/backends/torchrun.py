@@ -25,16 +25,8 @@ from tokenmill.executors.gangs.roll_call import START_SECONDS
 from tokenmill.executors.launch import BlockingExecutor, Launch, record_intent
 from tokenmill.executors.machine_gpus import visible_gpus, warn_of_shortage
 from tokenmill.executors.stop import Stop
-from tokenmill.executors.worker import (
-    EXIT_DONE,
-    EXIT_FAILED,
-    EXIT_STOPPED,
-    TorchrunRank,
-    install_secrets,
-    torchrun_rank,
-    watch_parent,
-    work,
-)
+from tokenmill.executors.task_process import TorchrunRank, install_secrets, torchrun_rank, watch_parent
+from tokenmill.executors.worker import EXIT_DONE, EXIT_FAILED, EXIT_STOPPED, work
 from tokenmill.html.units import counted
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.ledger import JobFolder

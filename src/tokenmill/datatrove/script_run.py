@@ -38,7 +38,7 @@ from tokenmill.executors.control.trust import confirm_pickles, confirm_run
 from tokenmill.executors.frozen.pickles import Digester, hash_bytes, pickle_value
 from tokenmill.executors.launch import launches_of
 from tokenmill.executors.main_module import without_main_module
-from tokenmill.executors.worker import redactor
+from tokenmill.executors.task_process import redactor
 from tokenmill.operations.report import write_report
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.run_folder.files.paths import has_manifest, is_run

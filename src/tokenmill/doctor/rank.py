@@ -13,7 +13,7 @@ from tokenmill.doctor.library_checks import check_libraries
 from tokenmill.doctor.pairs import network_partners
 from tokenmill.errors import ConfigError
 from tokenmill.executors.gangs.fabric import TRANSPORT_KEY
-from tokenmill.executors.worker import VISIBLE_GPUS
+from tokenmill.executors.task_process import VISIBLE_GPUS
 from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.devices import choose_dtype, log_device
 from tokenmill.parallel.gpu_check import choose_task_device

@@ -8,6 +8,8 @@ Each line imports only those below it, and none imports a back end::
     launch                the interface that each back end implements
     worker                one task; it works through shards (array) or as one rank (gang_rank)
     attempt               calls the entry, ``run(config, task)``, and commits its outputs
+    attempt_end           records how an attempt has ended, also after a hang
+    task_process          the secrets, output and environment variables of a task
     entry_process         the signals, exits and share of cores that an entry sees
     exclusive/            one attempt at a time, for jobs that write outside the run
     frozen/               the snapshot of code that queued tasks import

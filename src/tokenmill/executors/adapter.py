@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from tokenmill.executors import capabilities
 from tokenmill.executors.demands import GroupSubmitter
-from tokenmill.executors.launch import ChoosesNodes, Executor, Launch, PacksWorkers, Scheduler, SharesGpus
+from tokenmill.executors.launch import Executor, Launch
 from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.run_folder.jobs.job import Job, Resources
 
@@ -38,14 +38,14 @@ class ExecutorAdapter:
         return self.executor.site if isinstance(self.executor, capabilities.HasSite) else None
 
     @cached_property
-    def scheduler(self) -> Scheduler | None:
+    def scheduler(self) -> capabilities.Scheduler | None:
         """The executor, if its cluster has rules of its own."""
-        return self.executor if isinstance(self.executor, Scheduler) else None
+        return self.executor if isinstance(self.executor, capabilities.Scheduler) else None
 
     @cached_property
-    def node_chooser(self) -> ChoosesNodes | None:
+    def node_chooser(self) -> capabilities.ChoosesNodes | None:
         """The executor, if it can keep tasks away from nodes."""
-        return self.executor if isinstance(self.executor, ChoosesNodes) else None
+        return self.executor if isinstance(self.executor, capabilities.ChoosesNodes) else None
 
     @property
     def node_counter(self) -> capabilities.CountsNodes | None:
@@ -53,9 +53,9 @@ class ExecutorAdapter:
         return self.executor if isinstance(self.executor, capabilities.CountsNodes) else None
 
     @property
-    def gpus(self) -> SharesGpus | None:
+    def gpus(self) -> capabilities.SharesGpus | None:
         """The executor, if it hands out GPUs itself."""
-        return self.executor if isinstance(self.executor, SharesGpus) else None
+        return self.executor if isinstance(self.executor, capabilities.SharesGpus) else None
 
     @property
     def freezer(self) -> capabilities.FreezesCode | None:
@@ -136,7 +136,7 @@ class ExecutorAdapter:
 
     def count_tasks(self, resources: Resources, num_shards: int) -> int:
         """As ``PacksWorkers.count_tasks``; by default ``Executor.num_tasks`` decides."""
-        if isinstance(self.executor, PacksWorkers):
+        if isinstance(self.executor, capabilities.PacksWorkers):
             return self.executor.count_tasks(resources, num_shards)
         return self.executor.num_tasks(resources.tasks_for(num_shards))
 
@@ -144,7 +144,7 @@ class ExecutorAdapter:
         """Return a job's resources, with their growth after failures capped at the cluster's limits."""
         if self.scheduler is None:
             return job.resources
-        if job.layout == "array" and isinstance(self.executor, PacksWorkers):
+        if job.layout == "array" and isinstance(self.executor, capabilities.PacksWorkers):
             return self.executor.bound_workers(job.resources)
         return self.scheduler.bounded(job.resources)
 

@@ -13,34 +13,28 @@ import itertools
 import os
 import socket
 import time
-import traceback
 import typing
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.base.system import peak_rss_bytes
 from tokenmill.config import values
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
-from tokenmill.executors.documents.attempts import record_search_step, watch_documents
+from tokenmill.executors.attempt_end import ErrorRecorder, record_end
+from tokenmill.executors.documents.attempts import watch_documents
 from tokenmill.executors.entry_process import calling_entry
-from tokenmill.executors.gangs.ending import MAX_CLEANUP_SECONDS, errors_recorded_by, exit_after, holds_nccl
+from tokenmill.executors.gangs.ending import errors_recorded_by
 from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_seconds
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.kernel_needs import report_compiling
 from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.attempt_log import open_attempt_log
-from tokenmill.run_folder.evidence.failures import error_class
-from tokenmill.run_folder.evidence.last_failure import note_failure
-from tokenmill.run_folder.evidence.records import (
-    AttemptFailure,
-)
 from tokenmill.run_folder.files.job_pause import open_pause
 from tokenmill.run_folder.jobs.hardware import read_hardware
 from tokenmill.run_folder.jobs.job import Job, Shard, Task, TaskStopped, cpu_seconds
@@ -151,7 +145,7 @@ def run_watched(
         task.opened_folder = folder
         task.world = place.world or _file_world(task)
         task.document_watch = watch
-        errors = _ErrorRecorder(folder, record, task)
+        errors = ErrorRecorder(folder, record, task)
         watching = _watch(folder, task, record, place, heart, errors)
         compiling = around_compiling(functools.partial(report_compiling, task))
         with watching, compiling, errors.deadline, errors_recorded_by(errors):
@@ -159,7 +153,7 @@ def run_watched(
         log.info("outcome: %s", outcome)
     if outcome == "done" and not place.rank:
         release_unread(folder.url, task.unread, task.outputs)
-    _write_end(folder, record, task, outcome, error)
+    record_end(folder, record, task, outcome, error)
     return outcome
 
 
@@ -225,42 +219,13 @@ def _file_world(task: Task) -> TaskWorld:
     )
 
 
-@dataclass
-class _ErrorRecorder:
-    """Stores an error while the entry still cleans up; the attempt's end replaces the record."""
-
-    folder: JobFolder
-    record: Mapping[str, Any]
-    task: Task
-    deadline: ExitStack = field(default_factory=ExitStack)
-    is_recorded: bool = False
-    logged: list[str] = field(default_factory=list)
-
-    def __call__(self, error: BaseException) -> None:
-        self.log(error)
-        if self.task.job.layout != "gang":
-            return
-        with suppress(OSError, TokenmillError):  # the attempt's end tries again, and reports that
-            _write_end(self.folder, self.record, self.task, "error", error)
-            self.is_recorded = True
-        if self.task.world_size > 1 and holds_nccl():
-            self.deadline.enter_context(exit_after(MAX_CLEANUP_SECONDS, 1, "the cleanup after the error"))
-
-    def log(self, error: BaseException) -> None:
-        """Log an error with its traceback, unless it is in the log already."""
-        message = traceback.format_exception_only(error)
-        if message != self.logged:
-            self.logged = message
-            self.task.log.error("%s", "".join(traceback.format_exception(error)))
-
-
 def _watch(
     folder: JobFolder,
     task: Task,
     record: Mapping[str, Any],
     place: TaskPosition,
     heartbeat: Heartbeat | None,
-    errors: _ErrorRecorder,
+    errors: ErrorRecorder,
 ) -> AbstractContextManager[None]:
     """Return the attempt's watchdog: for stalled documents in an array, and for hangs in a gang."""
     if task.job.layout != "gang":
@@ -272,12 +237,12 @@ def _watch(
     return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
 
 
-def _exit_on_hang(errors: _ErrorRecorder, place: TaskPosition, error: GangError) -> None:
+def _exit_on_hang(errors: ErrorRecorder, place: TaskPosition, error: GangError) -> None:
     """Record the hang and exit the process: the entry's thread may be stuck in native code."""
     folder, task = errors.folder, errors.task
     try:
         if not errors.is_recorded:  # else the hang only follows from that error
-            _write_end(folder, errors.record, task, "error", error)
+            record_end(folder, errors.record, task, "error", error)
         # On a cluster a node may be at fault, which the supervisor or the driver decides.
         if not place.on_slurm:
             folder.quarantine_if_due(task.shard.index)
@@ -291,7 +256,7 @@ def _call(
     place: TaskPosition,
     record: Mapping[str, Any],
     heartbeat: Heartbeat | None,
-    errors: _ErrorRecorder,
+    errors: ErrorRecorder,
 ) -> tuple[str, BaseException | None]:
     """Call the entry and commit; returns the outcome and the error."""
     error: BaseException | None = None
@@ -451,34 +416,6 @@ def _discard(folder: JobFolder, task: Task, error: BaseException | None) -> None
         for output in task.outputs:
             if task.attempt in output["path"]:  # adopted files belong to the job's progress
                 storage.remove(folder.at(output["path"]))
-
-
-def _write_end(
-    folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: BaseException | None
-) -> None:
-    """Rewrite the attempt's record with its outcome, its error, and the time and memory that it used."""
-    used_seconds = cpu_seconds() - task.cpu_start + task.helper_cpu_seconds
-    usage = {"cpu_seconds": used_seconds, "max_rss_bytes": peak_rss_bytes() + task.helper_rss_bytes}
-    if isinstance(error, SearchStep):
-        record_search_step(folder, {**record, **usage}, task.document_watch.search, error, has_died=False)
-        return
-    ending = {"error": "", "class": ""}
-    if error is not None:
-        failure = AttemptFailure.from_error(error, folder.redactor.text)
-        ending = {**failure.to_json(), "class": error_class(error)}
-    folder.write_attempt(
-        {
-            **record,
-            **task.findings,
-            "outcome": outcome,
-            **ending,
-            "ended": time.time(),
-            "seconds": time.time() - record["started"],
-            **usage,
-        }
-    )
-    if error is not None and task.job.layout == "gang" and not isinstance(error, GangError):
-        note_failure(folder.url, task.attempt, f"on rank {task.rank} ({task.host}): {failure.error_summary}")
 
 
 def shard_of(folder: JobFolder, job: Job) -> Shard:

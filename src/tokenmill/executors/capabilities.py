@@ -1,7 +1,6 @@
 """Capabilities of executors beyond ``launch.Executor``; callers reach them through ``adapter``.
 
-An executor has a capability if it has its attributes, without inheriting anything. ``launch`` has four more:
-``Scheduler``, ``PacksWorkers``, ``ChoosesNodes`` and ``SharesGpus``.
+An executor has a capability if it has its attributes, without inheriting anything.
 """
 
 import math
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from tokenmill.config.values import Place
 from tokenmill.executors.demands import GroupSubmitter
-from tokenmill.executors.launch import Launch
+from tokenmill.executors.launch import Launch, Obstacle
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueueAnswer, Submission
 from tokenmill.run_folder.jobs.job import Job, Resources
@@ -24,11 +23,14 @@ if TYPE_CHECKING:
 __all__ = [
     "ChecksMachine",
     "ChecksRequests",
+    "ChoosesNodes",
     "DescribesQueue",
     "FreezesCode",
     "HasSite",
     "KeepsQueueView",
     "RunsControllers",
+    "Scheduler",
+    "SharesGpus",
 ]
 
 
@@ -46,6 +48,51 @@ class ChecksRequests(Protocol):
 
     def check_requests(self, jobs: Sequence[Job]) -> list[str]:
         """Return a sentence with a fix for each limit that would keep some of the jobs from starting."""
+
+
+@runtime_checkable
+class Scheduler(Protocol):
+    """Further methods of an executor whose cluster has rules of its own."""
+
+    def bounded(self, resources: Resources) -> Resources:
+        """The resources, with their growth after failures capped at the cluster's limits."""
+
+    def obstacle(self, launch: Launch) -> Obstacle | None:
+        """Obstacle of a launch, as of the last call of ``live``."""
+
+
+@runtime_checkable
+class PacksWorkers(Protocol):
+    """Further methods of an executor whose limits depend on how many tasks fit on a node."""
+
+    def count_tasks(self, resources: Resources, num_shards: int) -> int:
+        """Return the number of tasks for an array's launch. This replaces ``Executor.num_tasks``."""
+
+    def bound_workers(self, resources: Resources) -> Resources:
+        """Cap the resources of an array at the cluster's limits. This replaces ``Scheduler.bounded``."""
+
+
+@runtime_checkable
+class ChoosesNodes(Protocol):
+    """Further methods of an executor that can keep tasks away from nodes."""
+
+    def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
+        """Pass a change of the excluded nodes on to queued tasks; False if it has to be tried again."""
+
+    def failed_hosts(self, launch: Launch) -> list[str]:
+        """Nodes on which the batch scripts of an ended launch failed, where known."""
+
+
+@runtime_checkable
+class SharesGpus(Protocol):
+    """Further method of an executor that has no scheduler to hand out GPUs."""
+
+    def room(self, job: Job, num_tasks: int) -> int:
+        """Return how many of the wanted tasks have free GPUs now. With 0, the job has to wait.
+
+        Raises:
+            SubmissionError: there will never be enough.
+        """
 
 
 @runtime_checkable

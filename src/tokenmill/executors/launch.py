@@ -11,22 +11,20 @@ import os
 import sys
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Literal, NamedTuple, Protocol
 
 from tokenmill import storage
 from tokenmill.base.child_python import python_command
 from tokenmill.errors import ConfigError
-from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
+from tokenmill.run_folder.jobs.job import Recipe, Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.sharing import user_name
 
 __all__ = [
     "BlockingExecutor",
-    "ChoosesNodes",
     "Executor",
     "Launch",
     "Obstacle",
-    "Scheduler",
     "check_recorded",
     "is_queued",
     "launches_of",
@@ -166,51 +164,6 @@ class Obstacle(NamedTuple):
 
     action: Literal["relaunch", "fail", "wait"]
     reason: str
-
-
-@runtime_checkable
-class Scheduler(Protocol):
-    """Further methods of an executor whose cluster has rules of its own."""
-
-    def bounded(self, resources: Resources) -> Resources:
-        """The resources, with their growth after failures capped at the cluster's limits."""
-
-    def obstacle(self, launch: Launch) -> Obstacle | None:
-        """Obstacle of a launch, as of the last call of ``live``."""
-
-
-@runtime_checkable
-class PacksWorkers(Protocol):
-    """Further methods of an executor whose limits depend on how many tasks fit on a node."""
-
-    def count_tasks(self, resources: Resources, num_shards: int) -> int:
-        """Return the number of tasks for an array's launch. This replaces ``Executor.num_tasks``."""
-
-    def bound_workers(self, resources: Resources) -> Resources:
-        """Cap the resources of an array at the cluster's limits. This replaces ``Scheduler.bounded``."""
-
-
-@runtime_checkable
-class ChoosesNodes(Protocol):
-    """Further methods of an executor that can keep tasks away from nodes."""
-
-    def avoid(self, launches: Sequence[Launch], excluded: Sequence[str], cleared: Sequence[str]) -> bool:
-        """Pass a change of the excluded nodes on to queued tasks; False if it has to be tried again."""
-
-    def failed_hosts(self, launch: Launch) -> list[str]:
-        """Nodes on which the batch scripts of an ended launch failed, where known."""
-
-
-@runtime_checkable
-class SharesGpus(Protocol):
-    """Further method of an executor that has no scheduler to hand out GPUs."""
-
-    def room(self, job: Job, num_tasks: int) -> int:
-        """Return how many of the wanted tasks have free GPUs now. With 0, the job has to wait.
-
-        Raises:
-            SubmissionError: there will never be enough.
-        """
 
 
 def new_token() -> str:

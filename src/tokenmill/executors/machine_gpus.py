@@ -20,16 +20,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variables
 from tokenmill.errors import SubmissionError
-from tokenmill.executors.launch import Launch, SharesGpus
-from tokenmill.executors.worker import VISIBLE_GPUS, variables
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.task_process import VISIBLE_GPUS
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job
 
 __all__ = [
     "GpuIds",
     "GpuPool",
-    "SharesGpus",
     "gpus_of",
     "share",
     "visible_gpus",

@@ -9,27 +9,19 @@ The same code runs in every executor. Only this module and ``environment`` read 
 """
 
 import argparse
-import atexit
 import contextlib
-import gc
-import logging
-import os
-import re
 import signal
 import socket
 import subprocess
 import sys
-import threading
-import time
 import traceback
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.base.child_python import python_command
-from tokenmill.base.environment import set_defaults, variable, variables
+from tokenmill.base.environment import variable, variables
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
@@ -39,46 +31,24 @@ from tokenmill.executors.gang_rank import work_gang
 from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
 from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
 from tokenmill.executors.stop import Stop, find_seconds_left
-from tokenmill.native.folders import use_node_caches, user_cache
-from tokenmill.run_folder import secrets
-from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
-from tokenmill.run_folder.files.versions import check_code, code_digest, read_driver_version
+from tokenmill.executors.task_process import (
+    collect_less_often,
+    enter_container,
+    install_secrets,
+    log_to_stdout,
+)
+from tokenmill.native.folders import use_node_caches
+from tokenmill.run_folder.files.versions import check_code, read_driver_version
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.secrets.declared import run_redactor
-from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-__all__ = [
-    "EXIT_DONE",
-    "EXIT_FAILED",
-    "EXIT_STOPPED",
-    "VISIBLE_GPUS",
-    "TorchrunRank",
-    "allocated_tasks",
-    "collect_less_often",
-    "environment",
-    "install_secrets",
-    "log_to_stdout",
-    "python_path",
-    "redactor",
-    "redirect_output",
-    "show_gpus",
-    "torchrun_rank",
-    "variables",
-    "watch_parent",
-    "work",
-]
+__all__ = ["EXIT_DONE", "EXIT_FAILED", "EXIT_STOPPED", "work"]
 
 EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_STOPPED = 85
 """Not finished, but nothing went wrong: launch the job again."""
-VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 _GANG_CODES = {"done": EXIT_DONE, "late": EXIT_DONE, "stopped": EXIT_STOPPED, "error": EXIT_FAILED}
-_PARENT_POLL_SECONDS = 0.5
-_YOUNG_OBJECTS = 10_000
-"""New objects between two collections; no more, because garbage in cycles may hold tensors."""
-_log = logging.getLogger("tokenmill.worker")
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
@@ -100,7 +70,7 @@ def build_parser(program: str) -> argparse.ArgumentParser:
 def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
     """Set up the code, secrets, logging and signals of a process that a scheduler has started."""
     if options.code:
-        _enter_container(options.code)
+        enter_container(options.code)
     folder = JobFolder(options.job_folder)
     # Secrets come first, so that the log handler gets the redacting sys.stdout.
     install_secrets(folder)
@@ -147,78 +117,13 @@ def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosit
     return replace(place, index=options.task, num_tasks=options.num_tasks)
 
 
-def _enter_container(code: str) -> None:
-    """Check that the image has the driver's tokenmill, and set the paths of modules and kernel caches."""
-    if code != code_digest():
-        raise VersionError(
-            OTHER_IMAGE_MESSAGE,
-            where=str(Path(tokenmill.__file__).parent),
-            expected=f"source with digest {code}",
-            got=f"tokenmill {tokenmill.__version__} with digest {code_digest()}",
-            fix="build the image with the tokenmill that submits; then tokenmill resume",
-        )
-    if snapshot := sys._xoptions.get(loader.IMAGE_OPTION):
-        os.environ["PYTHONPATH"] = python_path(f"{snapshot}/modules")  # for this task's children
-        loader.import_modules_from(str(snapshot))
-    set_defaults({"NUMBA_CACHE_DIR": str(user_cache() / "kernels")})
-
-
-def load_secrets(job_url: str) -> dict[str, str]:
-    """Put the secrets of a job's run into the environment, and return them; raises as ``install_secrets``."""
-    values = secrets.load(secrets.files_of_job(job_url))
-    os.environ.update(values)
-    return values
-
-
-def install_secrets(folder: JobFolder, *, streams: bool = True) -> None:
-    """Put the run's secrets into the environment, and keep secrets out of what this process writes.
-
-    Args:
-        folder: the job's folder, whose records and logs are redacted.
-        streams: redact standard output and error too; only if they belong to this task.
-
-    Raises:
-        ConfigError: the file of a secret is missing, empty, or readable by others.
-    """
-    values = load_secrets(folder.url)
-    declared = run_redactor(folder.run_url)
-    folder.redactor = redactor(values.values()) | declared
-    if streams:
-        sys.stdout, sys.stderr = folder.redactor.stream(sys.stdout), folder.redactor.stream(sys.stderr)
-    else:  # under torchrun, the command has started before the run's secrets were recorded
-        hide_in_streams(declared.text)
-
-
-def log_to_stdout() -> None:
-    """Send the worker's lines to standard output, where the scheduler keeps them."""
-    handler = logging.StreamHandler(sys.stdout)
-    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
-    _log.addHandler(handler)
-    _log.setLevel(logging.INFO)
-    _log.propagate = False  # an attempt's log holds the lines of the attempt alone
-    # unused fields that cost a third of the time per log line
-    logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
-
-
-def name_task_in_log(task: int) -> None:
-    """Begin the worker's lines with its task, since the workers of a pool share their output."""
-    for handler in _log.handlers:
-        handler.setFormatter(logging.Formatter(f"%(asctime)s task {task}: %(message)s"))
-
-
-def collect_less_often() -> None:
-    """Spare a task's process most garbage collections, which take a third of the time of importing torch."""
-    gc.set_threshold(_YOUNG_OBJECTS)
-    atexit.register(gc.freeze)  # skips the collection at exit
-
-
 def slurm_position(launch: str, first_task: int, num_tasks: int, segment: int = 0) -> TaskPosition:
     """Position of this process, from the variables that SLURM sets.
 
     Raises:
         GangError: a variable is missing, so this is not a SLURM task.
     """
-    environment = os.environ
+    environment = variables()
     host = environment.get("SLURMD_NODENAME", socket.gethostname())
     job_id = environment.get("SLURM_JOB_ID", "")
     try:
@@ -331,89 +236,6 @@ def _release_children(folder: JobFolder, launch: str) -> None:
     with contextlib.suppress(OSError):  # there is no mark, or another task has taken it
         storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
         subprocess.run(python_command("-m", module), check=False)
-
-
-def watch_parent(parent: int, action: Callable[[], None]) -> None:
-    """Call ``action`` when the parent process is gone; the watch ends with the process."""
-
-    def watch() -> None:
-        while os.getppid() == parent:
-            time.sleep(_PARENT_POLL_SECONDS)
-        action()
-
-    threading.Thread(target=watch, name="watch-parent", daemon=True).start()
-
-
-def show_gpus(ids: Sequence[str]) -> None:
-    """Let CUDA see only these GPUs, unless none is given; it must not have been initialised yet."""
-    if ids:
-        os.environ[VISIBLE_GPUS] = ",".join(ids)
-
-
-def redirect_output(path: str) -> None:
-    """Append this process's standard output and error to a file."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o644)
-    os.dup2(descriptor, 1)
-    os.dup2(descriptor, 2)
-
-
-@dataclass(frozen=True, kw_only=True)
-class TorchrunRank:
-    """Rank of a process started by torchrun."""
-
-    rank: int
-    world_size: int
-    local_rank: int
-
-
-def torchrun_rank() -> TorchrunRank:
-    """Rank of this process, from the variables that torchrun sets.
-
-    Raises:
-        GangError: a variable is missing, so torchrun has not started this process.
-    """
-    names = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
-    if missing := [name for name in names if not os.environ.get(name, "").isdigit()]:
-        raise GangError(
-            "this process is not a rank of torchrun",
-            where="--executor torchrun",
-            expected=", ".join(names),
-            got=f"{', '.join(missing)} not set",
-            fix="torchrun --nproc-per-node N --no-python tokenmill run ..., or choose another executor",
-        )
-    rank, world_size, local_rank = (int(os.environ[name]) for name in names)
-    return TorchrunRank(rank=rank, world_size=world_size, local_rank=local_rank)
-
-
-def redactor(values: Iterable[str] = ()) -> secrets.Redactor:
-    """Return a redactor for these values and for environment variables whose names suggest a secret."""
-    return secrets.Redactor([*values, *secrets.secret_values(os.environ)])
-
-
-def python_path(*first: str) -> str:
-    """Value of ``PYTHONPATH`` with some entries first, and without the snapshot that this process runs."""
-    entries = variable("PYTHONPATH").split(":") if variable("PYTHONPATH") else []
-    return ":".join([*first, *(entry for entry in entries if not loader.is_snapshot(entry))])
-
-
-def environment(names: Collection[str]) -> dict[str, str]:
-    """Return the named environment variables, and those that SLURM's own programs need.
-
-    A driver that is itself a job does not pass on the variables of its own allocation.
-    """
-    own = ["SBATCH_", "SPANK_", "FAKE_SLURM_", *(() if "SLURM_JOB_ID" in os.environ else ("SLURM_",))]
-    wanted = {*names, "PATH", "LD_LIBRARY_PATH", "SLURM_CONF"}
-    values = variables() | ({"PYTHONPATH": python_path()} if variable("PYTHONPATH") else {})
-    return {name: value for name, value in values.items() if name in wanted or name.startswith(tuple(own))}
-
-
-def allocated_tasks() -> int:
-    """Tasks of the SLURM allocation that this process runs in; 0 outside of one."""
-    if "SLURM_JOB_ID" not in os.environ:
-        return 0
-    # SLURM_NTASKS is set only if a number was asked for; the other has the form 2(x3),1
-    counts = variable("SLURM_NTASKS") or variable("SLURM_TASKS_PER_NODE") or "1"
-    return sum(int(tasks) * int(nodes or 1) for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", counts))
 
 
 if __name__ == "__main__":

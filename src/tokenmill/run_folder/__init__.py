@@ -3,6 +3,7 @@
 Each line imports only those below it::
 
     graph, ledger, reading, leases, ...   a run and its job folders as a whole
+    job_records                           the base of the ledger: definition, launches, attempts, quarantine
     quota/                                folds small files, and releases intermediate results
     evidence/  secrets/                   attempts and their failures; values that no file may hold
     jobs/                                 a job's definition, its ports and its plan

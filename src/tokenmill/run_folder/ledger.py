@@ -40,43 +40,27 @@ scheduler reports.
 import contextlib
 import json
 import os
-import time
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import asdict
 from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError, VersionError
+from tokenmill.errors import IdentityError, InputError, StorageError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import files_of_paths
-from tokenmill.run_folder.evidence.failures import final_failure
-from tokenmill.run_folder.evidence.records import (
-    UNKNOWN_LAUNCH,
-    AttemptFailure,
-    AttemptRecord,
-    read_records,
-)
-from tokenmill.run_folder.files.commits import Commits, merge_commits
-from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, HeartbeatSender
+from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
-from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, is_reference, number_of, resolve
+from tokenmill.run_folder.files.layout import PER_GROUP, is_reference, number_of
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
 from tokenmill.run_folder.files.paths import (
-    find_run,
     has_manifest,
     is_job,
-    is_run,
-    list_folder_names,
-    locate_job_folder,
-    locate_run_file,
-    split_job_url,
 )
-from tokenmill.run_folder.files.places import Relocator, describe_place, resolve_links
 from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
-from tokenmill.run_folder.jobs.job import Job, Piece, Resources, Sharding, Task, Tolerance
-from tokenmill.run_folder.jobs.kinds import read_kind
+from tokenmill.run_folder.job_records import FORMAT, JobRecords, list_planned_rows
+from tokenmill.run_folder.jobs.job import Job, Piece, Task
 from tokenmill.run_folder.jobs.plan import (
     Plan,
     dump_plan,
@@ -94,56 +78,23 @@ from tokenmill.run_folder.jobs.sources import (
     recorded_source,
 )
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
-from tokenmill.run_folder.quota.attempts import AttemptFiles
-from tokenmill.run_folder.quota.folding import Folding, folded_heartbeats, remove_leases
+from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
-from tokenmill.run_folder.secrets import Redactor
-from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
+from tokenmill.storage.names import MANIFEST_JSON
 
 __all__ = ["FORMAT", "JobFolder", "input_files"]
 
-FORMAT = 2
-"""Version of the files in a job's folder. A job that was begun in format 1 keeps the paths of that."""
 _REVISION = 10
 """The revision of a new job. ``compatibility.Change`` lists what each revision changed in the outputs."""
 
 
-class JobFolder:
+class JobFolder(JobRecords):
     """All reading and writing of one job's folder."""
 
     def __init__(self, url: str) -> None:
-        self.url = url.rstrip("/")
-        self.redactor = Redactor()
-        self._commits = Commits(self.at("done"))
-        self._layout = FileLayout(self.url, lambda: self._first_format == 1)
-        self.attempt_files = AttemptFiles(self._layout)
-        self.heartbeat_files = HeartbeatFiles(self._layout)
+        super().__init__(url)
         self.folding = Folding(self._layout, self._commits)
         self._is_tidy = False
-        self._intents: dict[str, dict[str, Any]] = {}
-
-    def at(self, *parts: str) -> str:
-        """URL of something in the folder, or of an output that refers to another job's file."""
-        return resolve(self.url, *parts)
-
-    @property
-    def run_url(self) -> str:
-        """Folder of the job's run; empty if it is in none."""
-        return split_job_url(self.url).run_url
-
-    @property
-    def folder_name(self) -> str:
-        """``NAME-IDENTITY``, which stays the same when the run is moved or copied."""
-        return split_job_url(self.url).folder_name
-
-    def _read_optional(self, *parts: str) -> dict[str, Any] | None:
-        url = self.at(*parts)
-        try:
-            return dict(storage.read_json(url)) if storage.exists(url) else None
-        except InputError:
-            if storage.exists(url):  # else it was folded a moment ago
-                raise
-            return None
 
     # the job
 
@@ -199,70 +150,11 @@ class JobFolder:
                 store_relocated_plan(self.at("plan.jsonl"), self._describe_place(sources), named)
             self.__dict__.pop("_plan_header", None)
 
-    def _describe_place(self, sources: Mapping[str, Source]) -> dict[str, Any]:
-        urls = (url for source in sources.values() for url in source.urls)
-        return describe_place(self.run_url, map(find_run, urls))
-
-    def _write_record(self, record: Mapping[str, Any]) -> None:
-        text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
-        storage.write_atomic(self.at(JOB_YAML), text.encode() + b"\n")
-        for name in ("record", "job", "relocator"):
-            self.__dict__.pop(name, None)
-
-    @cached_property
-    def record(self) -> dict[str, Any]:
-        """Content of job.yaml.
-
-        Raises:
-            InputError: there is none.
-            VersionError: it was written by another version.
-        """
-        try:
-            record = json.loads(storage.read_bytes(self.at(JOB_YAML)))
-        except ValueError as error:
-            fix = "if an older version wrote it, start a new run folder"
-            raise StorageError(f"{JOB_YAML} is not JSON", where=self.url, got=str(error), fix=fix) from error
-        if record.get("format") not in (1, FORMAT):
-            raise VersionError(
-                "a job folder of another version",
-                where=self.url,
-                expected=f"format {FORMAT}",
-                got=f"format {record.get('format')}",
-                fix="run it with the version of tokenmill that wrote it, or start a new run folder",
-            )
-        return dict(record)
-
     @property
     def revision(self) -> int:
         """The revision that the job began with. To decide what to write, ask ``has_change`` instead."""
         is_recorded = "record" in self.__dict__ or is_job(self.url)
         return int(self.record.get("revision", 1)) if is_recorded else _REVISION
-
-    @property
-    def _first_format(self) -> int:
-        return int(self.record.get("first_format", self.record["format"]))
-
-    @cached_property
-    def job(self) -> Job:
-        """The job, as recorded."""
-        value = dict(self.record["job"])
-        value["after"] = tuple(value["after"])
-        value["sharding"] = Sharding(**value["sharding"])
-        value["resources"] = Resources(**value["resources"])
-        value["tolerance"] = Tolerance(**value.get("tolerance", {}))  # missing in older records
-        kind = read_kind(self.record.get("kind"), value["entry"], value["config"])
-        return Job(**value, declared_kind=kind)
-
-    @cached_property
-    def relocator(self) -> Relocator:
-        """Finds the paths of job.yaml after a run has moved."""
-        return Relocator(self.run_url, self.record.get("place"), self.folder_name)
-
-    @property
-    def sources(self) -> dict[str, Source]:
-        """Sources of the inputs, where they are now."""
-        locate = self.relocator.locate
-        return {name: recorded_source(value, locate) for name, value in self.record["sources"].items()}
 
     # the plan
 
@@ -299,7 +191,7 @@ class JobFolder:
         source = self.sources[name]
         if len(source.results) < 2:
             return input_files(source, name, self.run_url)
-        plans = _list_planned_rows(self, source)
+        plans = list_planned_rows(self, source)
         return files_of_parts(source.parts, lambda part: input_files(part, name, self.run_url), plans)
 
     def publish_plan(self) -> None:
@@ -418,99 +310,9 @@ class JobFolder:
         """Time of a lease by the store's clock; None if unknown."""
         return storage.written_at(self._lease_url(launch, shard, generation))
 
-    def heartbeat_at(self, launch: str, task: int) -> float | None:
-        """Time of a task's last heartbeat by the store's clock; None if unknown."""
-        return storage.written_at(self.heartbeat_url(launch, task))
-
-    def heartbeat_url(self, launch: str, task: int) -> str:
-        """URL of a task's heartbeat; that of a pool's worker is known once the heartbeat has been read."""
-        return self.heartbeat_files.locate(launch, self.heartbeat_files.find_sender(launch, task))
-
     def _lease_url(self, launch: str, shard: int, generation: int) -> str:
         suffix = f".{generation}" if generation else ""
         return self.at(self._layout.path(f"leases/{launch}", f"{shard:05d}{suffix}.json"))
-
-    def _quarantine_url(self, shard: int) -> str:
-        return self.at(self._layout.path("quarantine", f"{shard:05d}.json"))
-
-    def write_heartbeat(self, launch: str, beat: Mapping[str, Any]) -> None:
-        """Write a task's heartbeat."""
-        url = self.heartbeat_files.locate(launch, HeartbeatSender(beat["task"]))
-        storage.write_atomic(url, storage.dump_json(dict(beat)), durable=False)
-
-    def heartbeats(self, launch: str) -> dict[int, dict[str, Any]]:
-        """Task index -> last heartbeat, for a launch."""
-        single = self.heartbeat_files.read(launch, self.heartbeat_files.list_senders(launch))
-        return single or {
-            last["task"]: last for token, last in folded_heartbeats(self.url, set()) if token == launch
-        }
-
-    def started_tasks(self, launch: str) -> list[int]:
-        """Sorted indices of the tasks of a launch that have written a heartbeat."""
-        senders = self.heartbeat_files.list_senders(launch)
-        in_pools = self.heartbeat_files.read(launch, [each for each in senders if each.is_pool])
-        return sorted({*(each.first_task for each in senders), *in_pools})
-
-    def heartbeat(self, launch: str, task: int) -> dict[str, Any] | None:
-        """Last heartbeat of a task, if any."""
-        return self.heartbeat_files.read_task(launch, task)
-
-    def write_attempt(self, record: Mapping[str, Any]) -> None:
-        """Write or rewrite the record of an attempt; failures and stops are written durably."""
-        self.attempt_files.write(record)
-
-    def attempts(self, part: str = "") -> list[dict[str, Any]]:
-        """Records of attempts, by shard and start.
-
-        Args:
-            part: only those with this in their name: ``00007.`` for a shard, the token of a launch.
-        """
-        records = self.attempt_files.read(part)
-        return sorted(
-            records,
-            key=lambda record: (record["shard"], record["started"], record["rank"], record["attempt"]),
-        )
-
-    def read_attempts(self, part: str = "") -> list[AttemptRecord]:
-        """Return the result of ``attempts`` as ``AttemptRecord`` objects."""
-        return list(map(AttemptRecord, self.attempts(part)))
-
-    def read_first_ranks(self) -> list[AttemptRecord]:
-        """Rank 0's record of each attempt, in any order."""
-        return list(map(AttemptRecord, self.attempt_files.read_new(set(), only_rank0=True)))
-
-    def rank_records(self, attempt: str) -> list[dict[str, Any]]:
-        """Records of one attempt of an unfinished gang, by rank."""
-        return self.attempt_files.read_ranks(attempt)
-
-    def recent_attempts(self, part: str = "") -> list[dict[str, Any]]:
-        """Return attempt records, with only one rank for a gang's attempts before its last saved progress.
-
-        Only the later ones count for retries, and a month of a large gang has millions of records.
-        """
-        if self.job.layout != "gang" or self.done():
-            return self.attempts(part)
-        return self.attempt_files.read_recent(part, self.launch_number)
-
-    def shard_history(self, shard: int) -> list[AttemptRecord]:
-        """The ``recent_attempts`` at a shard, in order of their sequence numbers."""
-        return read_records(self.recent_attempts(f"{shard:05d}."), self.launch_number)
-
-    def quarantine_reason(self, shard: int) -> str:
-        """Reason to quarantine a shard; empty if it is retried."""
-        failure = final_failure(self.shard_history(shard), self.job.resources)
-        return failure.message if failure else ""
-
-    def quarantine_if_due(self, shard: int) -> bool:
-        """Quarantine a shard that has no attempts left; False if it is retried."""
-        if failure := final_failure(self.shard_history(shard), self.job.resources):
-            self.quarantine(shard, failure)
-        return failure is not None
-
-    def last_class(self, shard: int) -> str:
-        """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
-        records = self.shard_history(shard)
-        return records[-1].kind if records and records[-1].has_class else ""
 
     def is_settled(self, shard: int) -> bool:
         """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
@@ -524,75 +326,6 @@ class JobFolder:
         """Check cheaply for a shard's commit record on a file system. On NFS the answer may be stale."""
         urls = self._commits.url_of(shard), self._commits.segment_url(shard)
         return any(os.path.exists(storage.local_path(url)) for url in urls)
-
-    def is_cancelled(self) -> bool:
-        """Whether the user has cancelled the job."""
-        return storage.exists(self.at("cancelled.json"))
-
-    def mark_stopped_at(self, step: int) -> None:
-        """Keep a training that has reached its ``stop_at_step`` from starting again, as ``cancel`` does."""
-        mark = {"cancelled": time.time(), "stopped_at_step": step}
-        storage.write_atomic(self.at("cancelled.json"), storage.dump_json(mark))
-
-    def read_stopped_step(self) -> int:
-        """Return the step that ``mark_stopped_at`` has recorded; 0 if there is none."""
-        with contextlib.suppress(TokenmillError):  # the job is not cancelled, or its mark is cut off
-            return int(storage.read_json(self.at("cancelled.json")).get("stopped_at_step", 0))
-        return 0
-
-    def num_stopped(self) -> int:
-        """Number of attempts that saved their progress and stopped on request."""
-        return sum(record.outcome == "stopped" for record in self.read_attempts())
-
-    def intent(self, launch: str) -> dict[str, Any]:
-        """Immutable record of a launch's request; empty if there is none."""
-        if not self._intents.get(launch):  # it may have been recorded since
-            self._intents[launch] = self._read_optional("submissions", launch, "intent.json") or {}
-        return self._intents[launch]
-
-    def launch_number(self, launch: str) -> int:
-        """Place of a launch among those of the job, from 0."""
-        return int(self.intent(launch).get("number", UNKNOWN_LAUNCH))
-
-    def launch_order(self) -> list[str]:
-        """Tokens of recorded launches, oldest first."""
-        intents = [
-            (intent["number"], token)
-            for token in storage.list_names(self.at("submissions"))
-            if (intent := self._read_optional("submissions", token, "intent.json")) is not None
-        ]
-        return [token for _, token in sorted(intents)]
-
-    def num_idle_launches(self) -> int:
-        """Number of most recent consecutive launches in which no task began an attempt.
-
-        Launches before the last reset do not count, nor those that waited for parents.
-        """
-        url = self.at("forgiven.json")
-        num_reset = int(storage.read_json(url)["launches"]) if storage.exists(url) else 0
-        idle = 0
-        for launch in reversed(self.launch_order()[num_reset:]):
-            if self.attempt_files.has_begun(launch):
-                break
-            idle += not self.intent(launch)["after"]
-        return idle
-
-    def reset_idle_launches(self) -> None:
-        """Reset the count of idle launches."""
-        if order := self.launch_order():
-            storage.write_atomic(self.at("forgiven.json"), storage.dump_json({"launches": len(order)}))
-
-    def output_tail(self, launch: str = "") -> str:
-        """Tail of the output of a launch's tasks; empty if there is none."""
-        folder = self.at("submissions", launch or "none")
-        names = [name for name in storage.list_names(folder) if name.endswith(".out")]
-        texts = (storage.read_bytes(storage.join(folder, name)) for name in reversed(names))
-        output = next((text for text in texts if text.strip()), b"")
-        return " ".join(output[-400:].decode(errors="replace").split())
-
-    def log_url(self, shard: int, attempt: str, rank: int = 0) -> str:
-        """URL under which an attempt writes its log; ``attempt_files.find_log`` also finds a folded one."""
-        return self.at(self.attempt_files.log_path(shard, attempt, rank))
 
     def commit(self, record: Mapping[str, Any]) -> bool:
         """Publish a commit record; False if another attempt was first."""
@@ -617,27 +350,6 @@ class JobFolder:
     def fold_commits(self) -> int:
         """Fold the records of every full thousand of shards into one file; returns how many thousands."""
         return self._commits.fold()
-
-    def quarantine(self, shard: int, reason: str | AttemptFailure) -> None:
-        """Quarantine a shard: no task attempts it again until it is released."""
-        facts = {"reason": reason} if isinstance(reason, str) else reason.to_json("reason")
-        storage.publish_once(self._quarantine_url(shard), storage.dump_json({"shard": shard, **facts}))
-
-    def quarantined(self) -> dict[int, str]:
-        """Quarantined shard -> reason."""
-        return {shard: failure.message for shard, failure in self.final_failures().items()}
-
-    def final_failures(self) -> dict[int, AttemptFailure]:
-        """Quarantined shard -> its failure."""
-        records = [storage.read_json(self.at(path)) for path in self._layout.paths("quarantine")]
-        return {record["shard"]: AttemptFailure.from_json(record, "reason") for record in records}
-
-    def release(self) -> None:
-        """Take all shards out of quarantine and reset their failure counts."""
-        for record in map(AttemptRecord, self.recent_attempts()):
-            if record.has_failed:
-                self.write_attempt({**record.stored, "outcome": "forgiven"})
-        Remover(self.url, is_state=True).remove_all(self._layout.paths("quarantine"))
 
     # withdrawal
 
@@ -694,11 +406,6 @@ class JobFolder:
             release_ready(self.url)
             self.folding.after_job(self.num_shards() or 0, has_ended=True)
 
-    def upgrade(self) -> None:
-        """Record the current format, so that earlier releases refuse folded and released files."""
-        if self.record["format"] != FORMAT:
-            self._write_record(self.record | {"format": FORMAT, "first_format": self._first_format})
-
     def publish_manifest(self) -> bool:
         """Publish the manifest if every shard is done; True if it exists afterwards."""
         if has_manifest(self.url):
@@ -745,32 +452,6 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
     if source.parts:
         return files_of_parts(source.parts, lambda part: input_files(part, name, run_url))
     return name_by_step(source.paths, files_of_paths(source.paths, name, run_url))
-
-
-def _list_planned_rows(folder: JobFolder, source: Source) -> Iterator[list[list[Any]]]:
-    """Yield the file lists from the plans of related jobs that read the same results as ``source``."""
-
-    def identify(each: Source) -> set[tuple[str, str]]:
-        return {(resolve_links(result.folder), result.port) for result in each.results}
-
-    results = identify(source)
-    for other in map(JobFolder, _list_relatives(folder)):
-        for url in filter(storage.exists, (other.at("plan.jsonl"), other.at("withdrawn", "plan.jsonl"))):
-            with contextlib.suppress(InputError, StorageError, VersionError, KeyError):  # `verify` reports it
-                names = [name for name, each in other.sources.items() if identify(each) == results]
-                yield from (load_header(url)["files"][name] for name in names)
-
-
-def _list_relatives(folder: JobFolder) -> Iterator[str]:
-    """Yield a job's folder, then those of the jobs that it may extend, branch off, work with or repeat."""
-    yield folder.url
-    runs = [folder.run_url] if is_run(folder.run_url) else []
-    if runs and (original := storage.read_json(locate_run_file(folder.run_url)).get("repeats")):
-        runs.append(original)
-    urls = [locate_job_folder(run_url, name) for run_url in runs for name in list_folder_names(run_url)]
-    yield from (url for url in urls if split_job_url(url).job == folder.job.name)
-    yield from (result.folder for source in folder.sources.values() for result in source.results)
-    yield from urls
 
 
 def _parent_files(source: Source) -> list[InputFile]:

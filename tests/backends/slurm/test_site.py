@@ -179,7 +179,7 @@ class TestCampus:
         assert count["start"] == 7
 
     def test_an_allocation_without_a_number_of_tasks(self, cluster):
-        program = "from tokenmill.executors.worker import allocated_tasks; print(allocated_tasks())"
+        program = "from tokenmill.executors.task_process import allocated_tasks; print(allocated_tasks())"
         assert cluster.client("salloc", "-N3", "-t1", sys.executable, "-c", program).strip() == "3"
 
     def test_probe(self, tmp_path):

@@ -17,7 +17,7 @@ from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Obstacle
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.worker import allocated_tasks
+from tokenmill.executors.task_process import allocated_tasks
 from tokenmill.operations.site_probe import site_text
 from tokenmill.run_folder.evidence.failures import grow_resources
 from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding

@@ -10,7 +10,7 @@ from tokenmill.api.driving import with_secrets
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.backends.slurm.scripts.script import exported, setup_lines
 from tokenmill.errors import ConfigError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.sites.user_settings import with_user_secrets, with_user_settings
 from tokenmill.run_folder import secrets
@@ -74,7 +74,7 @@ def test_a_node_that_lacks_the_cache_warns_and_works(caplog: pytest.LogCaptureFi
 
 
 def test_the_password_of_a_proxy_stays_out_of_logs_and_scripts() -> None:
-    text = worker.redactor().text(f"{SECRETS['https_proxy']} refuses pass@word1")
+    text = task_process.redactor().text(f"{SECRETS['https_proxy']} refuses pass@word1")
     assert text == "http://***proxy:3128 refuses ***"
     with pytest.raises(ConfigError, match="a secret would appear in scripts"):
         secrets.check_variables({"https_proxy": "me:pw@proxy:3128"}, "site s")

@@ -192,7 +192,8 @@ def test_a_container_has_its_own_tokenmill_and_the_frozen_modules(
     prepare_code(run, lay_out(recipe, run), executor, is_successor=False)
     write_word("'new'")
     code = (
-        "import subprocess, sys, tokenmill.executors.worker as w; w._enter_container(w.code_digest()); "
+        "import subprocess, sys, tokenmill.executors.task_process as p; "
+        "p.enter_container(p.code_digest()); "
         "show = 'import edited.word, tokenmill; print(edited.word.get(), *tokenmill.__path__, flush=True)'; "
         "exec(show); subprocess.run([sys.executable, '-c', show])"
     )

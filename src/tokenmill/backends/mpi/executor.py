@@ -32,12 +32,13 @@ from tokenmill.backends.mpi.start import (
 )
 from tokenmill.backends.stopping import record_killed, wait_for_stop
 from tokenmill.base import system
+from tokenmill.base.environment import variables
 from tokenmill.errors import GangError, SubmissionError
 from tokenmill.executors.entry_process import divide_cores, limit_threads
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.groups import find_trainer
-from tokenmill.executors.worker import VISIBLE_GPUS, allocated_tasks, variables
+from tokenmill.executors.task_process import VISIBLE_GPUS, allocated_tasks
 from tokenmill.html.units import counted
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.storage.beneath import open_unless_link

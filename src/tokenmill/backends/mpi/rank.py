@@ -33,16 +33,14 @@ from tokenmill.executors.gangs.roll_call import stop_check
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.machine_gpus import share, visible_gpus
 from tokenmill.executors.stop import Stop, ignore_signal
-from tokenmill.executors.worker import (
-    EXIT_DONE,
-    EXIT_FAILED,
+from tokenmill.executors.task_process import (
     collect_less_often,
     install_secrets,
     log_to_stdout,
     redirect_output,
     show_gpus,
-    work,
 )
+from tokenmill.executors.worker import EXIT_DONE, EXIT_FAILED, work
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.jobs.plan import remaining
 from tokenmill.run_folder.ledger import JobFolder

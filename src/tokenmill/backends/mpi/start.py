@@ -17,7 +17,7 @@ from tokenmill.base.installer import extra_hint
 from tokenmill.errors import MissingExtraError, SubmissionError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.machine_gpus import CORES_PER_GPU
-from tokenmill.executors.worker import allocated_tasks
+from tokenmill.executors.task_process import allocated_tasks
 from tokenmill.run_folder.jobs.job import Job
 
 __all__ = ["MpiLauncher"]

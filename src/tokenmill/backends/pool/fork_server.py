@@ -31,7 +31,7 @@ from tokenmill.base import system
 from tokenmill.base.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import names_in_main, start_process
-from tokenmill.executors.worker import load_secrets
+from tokenmill.executors.task_process import load_secrets
 from tokenmill.native.folders import use_node_caches
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.paths import has_manifest

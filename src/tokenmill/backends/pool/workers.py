@@ -21,7 +21,7 @@ from tokenmill.backends.pool.task import PoolMember
 from tokenmill.base import system
 from tokenmill.base.environment import variable
 from tokenmill.errors import TokenmillError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition, mark_unread_once
 from tokenmill.executors.control.postmortem import mark_lost
 from tokenmill.executors.leasing import await_plan
@@ -205,11 +205,11 @@ class WorkerPool:
         link = member.link
 
         def work() -> int:
-            worker.name_task_in_log(link.task)
+            task_process.name_task_in_log(link.task)
             if self._shields_children:  # SLURM sends the notice to every process of a step
                 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
             prepare()
-            worker.show_gpus(member.gpus)
+            task_process.show_gpus(member.gpus)
             place = replace(self._first, index=link.task)
             return worker.work(
                 self._folder, place, self._stop, link=PoolMember(self._state, link, self._plan)

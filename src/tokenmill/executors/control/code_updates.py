@@ -15,10 +15,11 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from tokenmill import storage
+from tokenmill.base import environment
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable
 from tokenmill.errors import TokenmillError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.trust import CONFIRMED_VARIABLE, TRUST_OPTION, confirm_run
 from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
@@ -197,7 +198,7 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
     confirm_run(run_url)
     sys.stdout.flush()
     sys.stderr.flush()
-    variables = worker.variables() | {"PYTHONPATH": worker.python_path(path)}
+    variables = environment.variables() | {"PYTHONPATH": task_process.python_path(path)}
     variables[CONFIRMED_VARIABLE] = os.path.realpath(storage.absolute(run_url))
     arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # earlier releases do not know it
     words = python_command("-u", "-m", "tokenmill.cli", *_without_options(arguments, options), *options)

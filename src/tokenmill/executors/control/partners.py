@@ -9,9 +9,10 @@ from dataclasses import replace
 
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.capabilities import SharesGpus
 from tokenmill.executors.control.job_progress import JobProgress
 from tokenmill.executors.launch import BlockingExecutor, Executor
-from tokenmill.executors.machine_gpus import SharesGpus, visible_gpus
+from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.planning.groups import JobPair, list_pairs
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Resources

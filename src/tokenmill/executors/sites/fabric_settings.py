@@ -29,7 +29,7 @@ _NOT_FOR_ALL_NODES = ("NCCL_HOSTID", "NCCL_COMM_ID")
 _LOGGING_PREFIXES = ("NCCL_DEBUG", "FI_LOG_")
 """Settings that are meant for one try, so that a later command does not miss them."""
 _LIBRARY_PATH = "LD_LIBRARY_PATH"
-"""Every job gets it (``worker.environment``). In ``Site.environment`` it would also replace an image's."""
+"""Every job gets it (``task_process.environment``). ``Site.environment`` would also replace an image's."""
 _LIBRARIES = ("libnccl", "librccl", "libfabric")
 _RECORD = "fabric.json"
 _COMMAND = lazy_pattern(r"\s*(export|unset)\s+([^#&|]*)")

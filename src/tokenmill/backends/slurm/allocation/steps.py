@@ -31,7 +31,8 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites import container
 from tokenmill.executors.sites.fabric_settings import may_use_nccl
 from tokenmill.executors.sites.site import Site
-from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED, VISIBLE_GPUS
+from tokenmill.executors.task_process import VISIBLE_GPUS
+from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.clock import AwakeClock

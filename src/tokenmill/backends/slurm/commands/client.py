@@ -23,11 +23,11 @@ from tokenmill.backends.slurm.commands.clusters import (
 )
 from tokenmill.backends.slurm.commands.history import was_taken
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.base.environment import variable
+from tokenmill.base.environment import variable, variables
 from tokenmill.errors import QueueFullError, SubmissionError
 from tokenmill.executors.sites.expansion import read_originals
+from tokenmill.executors.task_process import environment
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
-from tokenmill.executors.worker import environment, variables
 from tokenmill.run_folder.files.events import warn_once
 
 __all__ = ["cancel_jobs", "check_programs", "run_client", "submit"]

@@ -15,7 +15,7 @@ from tokenmill.backends.slurm.scripts.arithmetic import read_packing
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import read_allocated_bytes, set_defaults, variable
 from tokenmill.errors import TokenmillError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.entry_process import limit_threads, show_share
 from tokenmill.executors.machine_gpus import GpuIds, share, visible_gpus
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _divide_gpus(num_gpus: int, num_workers: int) -> list[GpuIds]:
     """Return the GPUs of each worker to start."""
-    ids = visible_gpus() if num_gpus or variable(worker.VISIBLE_GPUS) else ()
+    ids = visible_gpus() if num_gpus or variable(task_process.VISIBLE_GPUS) else ()
     shares = [share(ids, gpus=num_gpus, index=number) for number in range(num_workers)]
     if not num_gpus or all(shares):
         return shares

@@ -35,7 +35,7 @@ from tokenmill.backends.slurm.supervisor.node_choice import NodeChooser
 from tokenmill.backends.slurm.supervisor.step_watch import StepWatch
 from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
-from tokenmill.executors import worker
+from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.launch import STOPPED_MARK
 from tokenmill.executors.nodes.blame import (
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--spare-nodes", type=int, default=0)
     parser.add_argument("srun", nargs="+", help="the command that starts the ranks, after --")
     options = parser.parse_args(arguments)
-    worker.log_to_stdout()
+    task_process.log_to_stdout()
     is_job = bool(variable("SLURM_JOB_ID"))
     if not is_job or shutil.which("squeue") is None:
         if is_job:
