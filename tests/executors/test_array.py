@@ -273,7 +273,7 @@ def test_leases_are_listed_again_when_others_have_them(
     sharer = _ArrayTask(
         folder, TaskPosition(launch="one", num_tasks=2), Stop(), Heartbeat(folder, "one", 0, "here")
     )
-    shards = sharer._leases()
+    shards = iter(sharer._lease_next, None)
     assert [next(shards).index, next(shards).index] == [0, 1]  # the second one was listed
     for index in range(2, 50):
         assert folder.lease("one", index, {"task": 1})
@@ -295,10 +295,7 @@ def test_of_many_tasks_a_few_wait(tmp_path: Path) -> None:
         places = [TaskPosition(launch=launch, index=index, num_tasks=MANY_TASKS + 1) for index in range(20)]
         hearts = [Heartbeat(folder, launch, place.index, "here") for place in places]
         pairs = zip(places, hearts, strict=True)
-        return [
-            not _ArrayTask(folder, place, Stop(), heart)._has_enough_standby(num_held)
-            for place, heart in pairs
-        ]
+        return [_ArrayTask(folder, place, Stop(), heart)._claim_standby(num_held) for place, heart in pairs]
 
     assert sum(stay(3)) == 3
     assert stay(100) == [True] * MAX_STANDBY_TASKS + [False] * (20 - MAX_STANDBY_TASKS)
@@ -311,7 +308,7 @@ def test_two_tasks_that_finish_together_do_not_both_leave(tmp_path: Path, monkey
     folder.write_job(job, "0" * 64, {})
     with Heartbeat(folder, "one", 2, "here"):  # this task ends without its shard
         folder.lease("one", 0, {"task": 2})
-    count = _ArrayTask._has_enough_standby
+    count = _ArrayTask._claim_standby
 
     def work(index: int) -> None:
         with Heartbeat(folder, "one", index, "here") as heartbeat:
@@ -322,10 +319,10 @@ def test_two_tasks_that_finish_together_do_not_both_leave(tmp_path: Path, monkey
         """Task 1 decides while task 0 is about to, and task 0 then leaves."""
         if task._place.index == 0:
             work(1)
-            return True
+            return False
         return count(task, num_held)
 
-    monkeypatch.setattr(_ArrayTask, "_has_enough_standby", count_after_the_other)
+    monkeypatch.setattr(_ArrayTask, "_claim_standby", count_after_the_other)
     work(0)
     assert folder.done() == {0}
 

@@ -55,7 +55,7 @@ def test_a_loser_leaves_its_data_where_the_store_cannot_decide(
 ) -> None:
     folder = make_run(storage.join(s3_url, "run"), {"sleep": 1}, {})["sleep"]  # type: ignore[arg-type]
     [shard] = folder.ensure_plan()
-    monkeypatch.setattr(attempts, "_work_and_commit", lose)
+    monkeypatch.setattr(attempts._Attempt, "_work_and_commit", lambda self: lose(self.folder, self.task))
     place = attempts.TaskPosition(launch="aaaa")
     assert attempts.run_attempt(folder, shard, place, lambda: False) == "late"
     left = storage.list_files(folder.at("data"))
@@ -63,7 +63,7 @@ def test_a_loser_leaves_its_data_where_the_store_cannot_decide(
     assert totals(gc(storage.join(s3_url, "run"), LocalExecutor())).get("data", (0, 0))[0] == len(left)
 
 
-def lose(folder: JobFolder, task: Any, *_: Any) -> str:
+def lose(folder: JobFolder, task: Any) -> str:
     """The writes of a late attempt."""
     with task.output(f"port/{task.shard_name}.bin") as file:
         file.write(b"late")

@@ -29,13 +29,7 @@ from tokenmill.api.notifications import (
     warn_if_detached,
     warn_of_unsaved_targets,
 )
-from tokenmill.api.options import (
-    ControllerOption,
-    DetachOption,
-    DetailsOption,
-    Output,
-    stdout_to_stderr,
-)
+from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, stdout_to_stderr
 from tokenmill.api.placement import (
     PlacementOptions,
     find_user_modules,

@@ -116,7 +116,7 @@ class EarlierWork:
                 if not failed.isdisjoint(job.list_indices(shard)):
                     request_retry(job.folder.url, shard)
             if self.adopted:  # the driver could only release the shards of all jobs
-                job.folder.release()
+                job.folder.clear_quarantine()
 
     def find_partial_jobs(self) -> Mapping[str, set[int]]:
         """Return the shards that the call needs of each running job that also has other items."""

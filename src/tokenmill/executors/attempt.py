@@ -1,31 +1,37 @@
-"""One attempt at one shard: the entry is called, its outputs are committed, and the attempt is recorded.
+"""One attempt at one shard: the entry, which is the job's function ``run(config, task)``, is called once.
 
-The entry is the job's function ``run(config, task)``. In a gang every rank calls the entry, and rank 0
-collects the outputs of all ranks and commits them.
+1. Record the attempt as running, so that the driver finds it if this process dies.
+2. Call the entry. It writes its outputs durably, under names that no other attempt uses.
+3. Commit: create the shard's commit record, which lists the outputs. Only the first attempt can create it.
+4. Record the attempt's outcome.
 
-The order matters: outputs are written under private names and made durable, then the commit record is
-published, then the attempt is recorded as done. A crash before the commit leaves files that are never read;
-a crash after it leaves a finished shard.
+A crash before step 3 leaves files that are never read, and a crash after it leaves a finished shard.
+In a gang every rank calls the entry, and rank 0 collects the outputs of all ranks and commits them.
 """
 
 import functools
-import itertools
 import os
 import socket
 import time
 import typing
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 import tokenmill
 from tokenmill import storage
 from tokenmill.config import values
 from tokenmill.config.allowed_code import allow_imports
-from tokenmill.errors import ConfigError, FixScope, GangError, StorageError, TokenmillError
-from tokenmill.executors.attempt_end import ErrorRecorder, record_end
+from tokenmill.errors import ConfigError, GangError
+from tokenmill.executors.attempt_end import (
+    ErrorRecorder,
+    discard_outputs,
+    explain_error,
+    find_winner,
+    record_end,
+)
 from tokenmill.executors.documents.attempts import watch_documents
 from tokenmill.executors.entry_process import calling_entry
 from tokenmill.executors.gangs.ending import errors_recorded_by
@@ -40,17 +46,25 @@ from tokenmill.run_folder.jobs.hardware import read_hardware
 from tokenmill.run_folder.jobs.job import Job, Shard, Task, TaskStopped, cpu_seconds
 from tokenmill.run_folder.leases import Heartbeat, Overtaken
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.release import mark_unread, release_unread
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep
 from tokenmill.run_folder.task.world import FileWorld, TaskWorld
-from tokenmill.telemetry import Counters, Report
+from tokenmill.telemetry import Counters
 
 __all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]
 
+AttemptOutcome = Literal[
+    "done",  # the outputs are committed
+    "late",  # another attempt committed first, or the job was cancelled
+    "stopped",  # the entry stopped on request
+    "error",
+    "search",  # a bad document is suspected, and the shard must start again to find and skip it
+]
+
 _PEER_SECONDS = 600.0
+"""Time for which rank 0 waits for the outputs of the other ranks."""
 _POLL_SECONDS = 0.05
-_PROGRESS_NAMES = 4
+_MAX_PROGRESS_NAMES = 4
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,6 +98,16 @@ class TaskPosition:
     in_driver: bool = False
     """Whether the task runs in the driver's process, which must not be killed."""
 
+    @property
+    def has_scheduler(self) -> bool:
+        """The meaning of ``on_slurm``, whose name is older than the support of other schedulers."""
+        return self.on_slurm
+
+    @property
+    def has_supervisor(self) -> bool:
+        """Whether a supervisor process restarts the gang's ranks after a failure."""
+        return self.step is not None
+
 
 def run_attempt(
     folder: JobFolder,
@@ -91,11 +115,15 @@ def run_attempt(
     place: TaskPosition,
     stop: Callable[[], bool],
     heart: Heartbeat | None = None,
-) -> str:
-    """Attempt a shard; returns the outcome: done, late (another attempt was first), stopped or error.
+) -> AttemptOutcome:
+    """Attempt a shard, and return the outcome.
 
-    ``stop`` becomes ``Task.stop_requested``. ``heart`` interrupts the entry when another attempt has
-    committed the shard.
+    Args:
+        folder: the job's folder.
+        shard: the piece of input to work on.
+        place: position of this task in its launch.
+        stop: returns True once the entry should save its progress and stop.
+        heart: the task's heartbeat, which interrupts the entry if another attempt commits the shard.
     """
     record = new_record(folder, shard, place)
     return run_watched(folder, shard, place, stop, heart, record=record, watch=DocumentWatch())
@@ -106,25 +134,22 @@ def run_watched(
     shard: Shard,
     place: TaskPosition,
     stop: Callable[[], bool],
-    heart: Heartbeat | None = None,
+    heartbeat: Heartbeat | None = None,
     *,
     record: Mapping[str, Any],
     watch: DocumentWatch,
-) -> str:
-    """Attempt a shard under a new ``record``, while ``watch`` tracks the document that is being processed.
-
-    Return an outcome of ``run_attempt``, or search if a document is suspected and the shard must start again.
-    """
+) -> AttemptOutcome:
+    """As ``run_attempt``, with the caller's ``new_record`` and a ``watch`` of the current document."""
     job = folder.job
     attempt = record["attempt"]
-    # Record the attempt first, so that the driver finds it if this process dies.
-    folder.write_attempt(record)
+    folder.write_attempt(record)  # step 1
     with open_attempt_log(folder, shard.index, attempt, place.rank) as log:
         log.info(
             "job %s, shard %d of %d, attempt %s, rank %d of %d, host %s, pid %d, tokenmill %s",
             *(job.name, shard.index, folder.num_shards(), attempt, place.rank, place.world_size),
             *(record["host"], record["pid"], tokenmill.__version__),
         )
+        # The task is all that the entry sees: its shard, its log, and the means to write outputs.
         task = Task(
             job=job,
             shard=shard,
@@ -137,30 +162,230 @@ def run_watched(
             log=log,
             stop_requested=stop,
             redact=folder.redactor.text,
-            referable=folder.referable,
+            referable=folder.referable,  # inputs that may become outputs without a copy
             unread=mark_unread_once(folder.url, place.launch) if job.release else frozenset(),
             hardware=read_hardware(folder.url) if job.resources.mean_gpus else None,
         )
         task.host = place.host
         task.opened_folder = folder
-        task.world = place.world or _file_world(task)
+        task.world = place.world or _connect_through_files(task)  # how a gang's ranks communicate
         task.document_watch = watch
         errors = ErrorRecorder(folder, record, task)
-        watching = _watch(folder, task, record, place, heart, errors)
-        compiling = around_compiling(functools.partial(report_compiling, task))
-        with watching, compiling, errors.deadline, errors_recorded_by(errors):
-            outcome, error = _call(folder, task, place, record, heart, errors)
+        outcome, error = _Attempt(folder, task, place, record, heartbeat, errors).run()  # steps 2 and 3
         log.info("outcome: %s", outcome)
-    if outcome == "done" and not place.rank:
-        release_unread(folder.url, task.unread, task.outputs)
-    record_end(folder, record, task, outcome, error)
+    if outcome == "done" and place.rank == 0:
+        release_unread(folder.url, task.unread, task.outputs)  # deletes the outputs that no job will read
+    record_end(folder, record, task, outcome, error)  # step 4
     return outcome
+
+
+@dataclass
+class _Attempt:
+    """Steps 2 and 3 of an attempt: the call of the entry, and the commit."""
+
+    folder: JobFolder
+    task: Task
+    place: TaskPosition
+    record: Mapping[str, Any]
+    heartbeat: Heartbeat | None
+    errors: ErrorRecorder
+
+    def run(self) -> tuple[AttemptOutcome, BaseException | None]:
+        """Call the entry and commit. Return the outcome, and the exception if one explains the outcome."""
+        task = self.task
+        error: BaseException | None = None
+        with (
+            self._watchdog(),
+            around_compiling(functools.partial(report_compiling, task)),  # shows when kernels compile
+            self.errors.deadline,  # limits the time of a rank's cleanup after an error
+            errors_recorded_by(self.errors),  # lets the entry record its error before that cleanup
+        ):
+            try:
+                # If a server throttles one task of the job, the shared pause makes all tasks wait.
+                with _counting_requests(task), open_pause(self.folder.url).applied():
+                    outcome = self._work_and_commit()
+            except TaskStopped:
+                return "stopped", None
+            except Overtaken:
+                task.log.info("another attempt was first, or the shard was cancelled")
+                outcome = "late"
+            except SearchStep as step:
+                task.log.warning("%s; the shard starts again", step, exc_info=step.__cause__ or step)
+                outcome = "search"
+                error = step
+            except Exception as raised:
+                outcome, error = self._handle_error(raised)
+            if outcome != "done":
+                discard_outputs(self.folder, task, error)
+        return outcome, error
+
+    def _work_and_commit(self) -> AttemptOutcome:
+        cpu_start = cpu_seconds()
+        with calling_entry(self.task):  # turns the entry's sys.exit into an error
+            self._call_entry()
+        if self.task.rank != 0:
+            _send_outputs(self.folder, self.task)
+            return "done"
+        _gather_outputs(self.task)
+        commit_record = self._build_commit_record(cpu_seconds() - cpu_start)
+        is_first = self.folder.commit(commit_record)
+        return "done" if is_first else "late"
+
+    def _call_entry(self) -> None:
+        """Load the entry and its config, check that a gang's GPUs and ranks are ready, and call the entry."""
+        task = self.task
+        allow_imports(task.job.allow_modules)
+        # A notebook may have redefined its function since the last attempt, so that one is not cached.
+        load = values.load_entry if task.job.entry.startswith("__main__.") else _load_entry
+        function, config_type = load(task.job.entry, f"job {task.job.name}")
+        config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
+        if task.job.layout == "gang":
+            check_size(task)
+            check_gpu_health(task)
+        if task.world_size > 1:
+            # The roll call waits for all ranks. The clock skew that it measures goes into the record.
+            identity = self.folder.record["identity"]
+            clock_skew = call_roll(task, identity, timeout_seconds=roll_call_seconds(task))
+            task.findings |= clock_skew
+        task.signs += 1  # counts progress events; the first one arms the hang watchdog
+        interruptible = self.heartbeat.interruptible() if self.heartbeat else nullcontext()
+        with self._track_children(), interruptible:
+            function(config, task)
+
+    def _build_commit_record(self, used_cpu_seconds: float) -> dict[str, Any]:
+        task = self.task
+        return {
+            "shard": task.shard.index,
+            "attempt": task.attempt,
+            "identity": self.folder.record["identity"],
+            "inputs": self.folder.plan_inputs,
+            "host": self.record["host"],
+            "started": self.record["started"],
+            "ended": time.time(),
+            "seconds": time.time() - self.record["started"],
+            "cpu_seconds": used_cpu_seconds + task.helper_cpu_seconds,
+            "outputs": sorted(task.outputs, key=lambda output: output["name"]),
+            "counters": task.counters.values,
+            "figures": self.folder.redactor.value(task.report.figures),
+        }
+
+    def _handle_error(self, raised: Exception) -> tuple[AttemptOutcome, Exception | None]:
+        """Log an exception. It only counts as a failure if no attempt has committed the shard."""
+        error = explain_error(self.folder, self.task, raised)
+        self.errors.log(raised)
+        winner = find_winner(self.folder, self.task)
+        if winner == self.task.attempt:  # the error came after the commit, so the outputs must stay
+            return "done", None
+        if winner:  # the input of a finished shard may have been deleted, which would explain the error
+            return "late", None
+        return "error", error
+
+    def _watchdog(self) -> AbstractContextManager[None]:
+        """Return a context that detects a stalled document in an array, or a hang in a gang."""
+        task = self.task
+        may_exit = not self.place.in_driver
+        if task.job.layout != "gang":
+            return watch_documents(self.folder, task, self.record, self.heartbeat, may_exit=may_exit)
+        if not may_exit:
+            return nullcontext()
+        on_hang = functools.partial(self.errors.exit_on_hang, has_scheduler=self.place.has_scheduler)
+        log_url = self.folder.log_url(task.shard.index, task.attempt, task.rank)
+        log_path = storage.local_path(log_url) if storage.is_local(log_url) else None
+        return watch_for_hang(task, on_hang, log_path)
+
+    def _track_children(self) -> AbstractContextManager[None]:
+        """In an exclusive job, whose attempts must never overlap, kill the entry's children if it fails."""
+        if not self.task.job.kind.is_exclusive:
+            return nullcontext()
+        from tokenmill.executors.exclusive.children import has_foreign_threads, make_key, owning_children
+
+        if self.place.in_driver and has_foreign_threads():
+            return nullcontext()  # the children of the user's other threads would be killed too
+        task_or_rank = self.place.index or self.place.rank
+        key = make_key(self.task.job_url, self.place.launch, task_or_rank)
+        return owning_children(key, self.task.shard.index)
+
+
+@functools.lru_cache(maxsize=1)
+def _load_entry(entry: str, where: str) -> tuple[Callable[..., None], type[Any]]:
+    """Entry function and config type, loaded once for all shards."""
+    return values.load_entry(entry, where=where)
 
 
 @functools.lru_cache(maxsize=1)
 def mark_unread_once(job_url: str, launch: str) -> frozenset[str]:
-    """Call ``mark_unread`` once for all shards of a launch. ``launch`` only serves as a key of the cache."""
+    """Mark and return the outputs that no job reads and that ``job.release`` allows to delete.
+
+    ``launch`` is only a key of the cache, so that a task does this once for all its shards.
+    """
     return mark_unread(job_url)
+
+
+@contextmanager
+def _counting_requests(task: Task) -> typing.Iterator[None]:
+    """Record the object store requests of the entry and the commit."""
+    before = storage.requests()
+    try:
+        yield
+    finally:
+        if (after := storage.requests()) != before:
+            task.findings["requests"] = dict(Counter(after) - Counter(before))
+
+
+# The ranks of a gang.
+
+
+def shard_of(folder: JobFolder, job: Job) -> Shard:
+    """The one shard of a gang.
+
+    Raises:
+        ConfigError: the job has several.
+    """
+    shards = folder.ensure_plan()
+    if len(shards) != 1:
+        raise ConfigError("a gang has one shard", where=f"job {job.name}", got=f"{len(shards)} shards")
+    return shards[0]
+
+
+def _connect_through_files(task: Task) -> TaskWorld:
+    return FileWorld(
+        rank=task.rank,
+        world_size=task.world_size,
+        check=stop_check(task.stop_requested),
+        url=storage.join(task.exchange_url, "world"),
+    )
+
+
+def _send_outputs(folder: JobFolder, task: Task) -> None:
+    """Pass this rank's list of outputs, its counters and its figures to rank 0."""
+    figures = folder.redactor.value(task.report.figures)
+    task.publish(
+        f"outputs-{task.rank}",
+        {"outputs": task.outputs, "counters": task.counters.values, "figures": figures},
+    )
+
+
+def _gather_outputs(task: Task) -> None:
+    """Rank 0 waits for the outputs of its peers and merges them in order of ranks."""
+    deadline = time.monotonic() + _PEER_SECONDS
+    raise_if_stopped = stop_check(task.stop_requested)
+    for rank in range(1, task.world_size):
+        while (sent := task.published(f"outputs-{rank}")) is None:
+            if time.monotonic() > deadline:
+                raise GangError(
+                    "a rank did not finish",
+                    where=f"job {task.job.name}, rank {rank} of {task.world_size}",
+                    expected=f"its outputs within {_PEER_SECONDS:.0f} s of rank 0's",
+                    fix="read its log in the job folder",
+                )
+            raise_if_stopped()
+            time.sleep(_POLL_SECONDS)
+        task.outputs.extend(sent["outputs"])
+        task.counters.merge(Counters(sent["counters"]))
+        task.report.merge(sent["figures"])
+
+
+# The record of a new attempt.
 
 
 def attempt_name(place: TaskPosition, layout: str) -> str:
@@ -175,6 +400,7 @@ def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier
     """Return the record of an attempt that starts now. ``num_earlier`` counts the shard's attempts so far."""
     job = folder.job
     intent = folder.intent(place.launch)
+    # "sequence" orders the attempts at a shard without relying on the clocks of the nodes.
     in_launch = [place.segment, place.restart, place.step or 0] if job.layout == "gang" else [num_earlier]
     record: dict[str, Any] = {
         "shard": shard.index,
@@ -192,239 +418,20 @@ def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier
         "started": time.time(),
         "outcome": "running",
     }
-    if job.layout == "gang":  # new progress resets the count of failures
-        record["progress"] = _saved_progress(folder)
+    if job.layout == "gang":  # only the failures since the last saved progress use up retries
+        record["progress"] = _list_saved_progress(folder)
     return record
 
 
-def _saved_progress(folder: JobFolder) -> list[str]:
-    """Return the last names in the job's ``progress`` folder, or a training's newest complete checkpoint.
-
-    Checkpoints by the clock have a new name every time, so a save that always fails would pass for progress.
-    """
+def _list_saved_progress(folder: JobFolder) -> list[str]:
+    """Return the last names in the job's ``progress`` folder, which change whenever the gang saves."""
     names = storage.list_names(folder.at("progress"))
-    steps = [name for name in names if name.startswith("step-")]
-    if not (steps and storage.exists(folder.at("status"))):
-        return names[-_PROGRESS_NAMES:]
-    whole = (name for name in reversed(steps) if storage.exists(folder.at("progress", name, "index.json")))
-    return list(itertools.islice(whole, 1))
-
-
-def _file_world(task: Task) -> TaskWorld:
-    return FileWorld(
-        rank=task.rank,
-        world_size=task.world_size,
-        check=stop_check(task.stop_requested),
-        url=storage.join(task.exchange_url, "world"),
-    )
-
-
-def _watch(
-    folder: JobFolder,
-    task: Task,
-    record: Mapping[str, Any],
-    place: TaskPosition,
-    heartbeat: Heartbeat | None,
-    errors: ErrorRecorder,
-) -> AbstractContextManager[None]:
-    """Return the attempt's watchdog: for stalled documents in an array, and for hangs in a gang."""
-    if task.job.layout != "gang":
-        return watch_documents(folder, task, record, heartbeat, may_exit=not place.in_driver)
-    if place.in_driver:
-        return nullcontext()
-    end = functools.partial(_exit_on_hang, errors, place)
-    url = folder.log_url(task.shard.index, task.attempt, task.rank)
-    return watch_for_hang(task, end, storage.local_path(url) if storage.is_local(url) else None)
-
-
-def _exit_on_hang(errors: ErrorRecorder, place: TaskPosition, error: GangError) -> None:
-    """Record the hang and exit the process: the entry's thread may be stuck in native code."""
-    folder, task = errors.folder, errors.task
-    try:
-        if not errors.is_recorded:  # else the hang only follows from that error
-            record_end(folder, errors.record, task, "error", error)
-        # On a cluster a node may be at fault, which the supervisor or the driver decides.
-        if not place.on_slurm:
-            folder.quarantine_if_due(task.shard.index)
-    finally:
-        os._exit(1)
-
-
-def _call(
-    folder: JobFolder,
-    task: Task,
-    place: TaskPosition,
-    record: Mapping[str, Any],
-    heartbeat: Heartbeat | None,
-    errors: ErrorRecorder,
-) -> tuple[str, BaseException | None]:
-    """Call the entry and commit; returns the outcome and the error."""
-    error: BaseException | None = None
-    try:
-        with _counting_requests(task), open_pause(folder.url).applied():
-            outcome = _work_and_commit(folder, task, place, record, heartbeat)
-    except TaskStopped:
-        return "stopped", None
-    except Overtaken:
-        task.log.info("another attempt was first, or the shard was cancelled")
-        outcome = "late"
-    except SearchStep as step:
-        task.log.warning("%s; the shard starts again", step, exc_info=step.__cause__ or step)
-        outcome, error = "search", step
-    except Exception as error_of_entry:
-        raised = full_disk_error(error_of_entry, folder.run_url) or error_of_entry
-        if isinstance(raised, ModuleNotFoundError) and raised.name:
-            raised = values.missing_package(raised.name, task.job.entry)
-        if isinstance(raised, TokenmillError):
-            raised.scope_fix(FixScope(job=task.job.name))
-        errors.log(error_of_entry)
-        # The error may have come after the commit, and committed outputs must not be discarded.
-        winner = _winner(folder, task)
-        outcome, error = ("done", None) if winner == task.attempt else ("error", raised)
-        if winner not in ("", task.attempt):  # its input may have been released by now
-            outcome, error = "late", None
-    if outcome != "done":
-        _discard(folder, task, error)
-    return outcome, error
-
-
-@contextmanager
-def _counting_requests(task: Task) -> typing.Iterator[None]:
-    """Record the object store requests of the entry and the commit."""
-    before = storage.requests()
-    try:
-        yield
-    finally:
-        if (after := storage.requests()) != before:
-            task.findings["requests"] = dict(Counter(after) - Counter(before))
-
-
-def _work_and_commit(
-    folder: JobFolder, task: Task, place: TaskPosition, record: Mapping[str, Any], heartbeat: Heartbeat | None
-) -> str:
-    cpu_start = cpu_seconds()
-    with calling_entry(task):
-        _call_entry(folder, task, place, heartbeat)
-    if task.rank:
-        _send_outputs(folder, task)
-        return "done"
-    _gather_outputs(task)
-    won = folder.commit(_commit_record(folder, task, record, cpu_seconds() - cpu_start))
-    return "done" if won else "late"
-
-
-def _call_entry(folder: JobFolder, task: Task, place: TaskPosition, heartbeat: Heartbeat | None) -> None:
-    """Load the entry and its config, check that a gang's GPUs and ranks are ready, and call the entry."""
-    allow_imports(task.job.allow_modules)
-    # A notebook may have defined its function anew since the last attempt.
-    load = values.load_entry if task.job.entry.startswith("__main__.") else _load_entry
-    function, config_type = load(task.job.entry, f"job {task.job.name}")
-    config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
-    if task.job.layout == "gang":
-        check_size(task)
-        check_gpu_health(task)
-    if task.world_size > 1:
-        task.findings |= call_roll(task, folder.record["identity"], timeout_seconds=roll_call_seconds(task))
-    task.signs += 1  # arms the hang watchdog
-    with _own_children(task, place), heartbeat.interruptible() if heartbeat else nullcontext():
-        function(config, task)
-
-
-def _own_children(task: Task, place: TaskPosition) -> AbstractContextManager[None]:
-    """Track the entry's child processes if the job is exclusive, which allows one attempt at a time."""
-    if not task.job.kind.is_exclusive:
-        return nullcontext()
-    from tokenmill.executors.exclusive.children import has_foreign_threads, make_key, owning_children
-
-    if place.in_driver and has_foreign_threads():  # what the caller's threads start would get the tag too
-        return nullcontext()
-    return owning_children(make_key(task.job_url, place.launch, place.index or place.rank), task.shard.index)
-
-
-@functools.lru_cache(maxsize=1)
-def _load_entry(entry: str, where: str) -> tuple[Callable[..., None], type[Any]]:
-    """Entry function and config type, loaded once for all shards."""
-    return values.load_entry(entry, where=where)
-
-
-def _send_outputs(folder: JobFolder, task: Task) -> None:
-    figures = folder.redactor.value(task.report.figures)
-    task.publish(
-        f"outputs-{task.rank}",
-        {"outputs": task.outputs, "counters": task.counters.values, "figures": figures},
-    )
-
-
-def _gather_outputs(task: Task) -> None:
-    """Rank 0 waits for the outputs of its peers and merges them in order of ranks."""
-    deadline, check = time.monotonic() + _PEER_SECONDS, stop_check(task.stop_requested)
-    for rank in range(1, task.world_size):
-        while (sent := task.published(f"outputs-{rank}")) is None:
-            if time.monotonic() > deadline:
-                raise GangError(
-                    "a rank did not finish",
-                    where=f"job {task.job.name}, rank {rank} of {task.world_size}",
-                    expected=f"its outputs within {_PEER_SECONDS:.0f} s of rank 0's",
-                    fix="read its log in the job folder",
-                )
-            check()
-            time.sleep(_POLL_SECONDS)
-        task.outputs.extend(sent["outputs"])
-        task.counters.merge(Counters(sent["counters"]))
-        merged = Report(figures=task.report.figures)
-        merged.merge(sent["figures"])
-
-
-def _commit_record(
-    folder: JobFolder, task: Task, record: Mapping[str, Any], cpu_seconds: float
-) -> dict[str, Any]:
-    return {
-        "shard": task.shard.index,
-        "attempt": task.attempt,
-        "identity": folder.record["identity"],
-        "inputs": folder.plan_inputs,
-        "host": record["host"],
-        "started": record["started"],
-        "ended": time.time(),
-        "seconds": time.time() - record["started"],
-        "cpu_seconds": cpu_seconds + task.helper_cpu_seconds,
-        "outputs": sorted(task.outputs, key=lambda output: output["name"]),
-        "counters": task.counters.values,
-        "figures": folder.redactor.value(task.report.figures),
-    }
-
-
-def _winner(folder: JobFolder, task: Task) -> str:
-    """The attempt that has committed the task's shard; empty if none has, or if that is unknown."""
-    try:
-        return str(folder.committed(task.shard.index)["attempt"])
-    except (TokenmillError, OSError):
-        return ""
-
-
-def _discard(folder: JobFolder, task: Task, error: BaseException | None) -> None:
-    """Remove the private files of an attempt that will not be committed; ``tokenmill gc`` finds what stays.
-
-    They are kept if a record may still refer to them: on stores without exclusive creation, and after a
-    store failed to confirm whether it took the record.
-    """
-    if isinstance(error, StorageError) and not storage.is_local(folder.url):
-        return
-    with suppress(StorageError):  # do not mask the attempt's own error
-        if not storage.is_exclusive(folder.url):
-            return
-        for output in task.outputs:
-            if task.attempt in output["path"]:  # adopted files belong to the job's progress
-                storage.remove(folder.at(output["path"]))
-
-
-def shard_of(folder: JobFolder, job: Job) -> Shard:
-    """The one shard of a gang.
-
-    Raises:
-        ConfigError: the job has several.
-    """
-    shards = folder.ensure_plan()
-    if len(shards) != 1:
-        raise ConfigError("a gang has one shard", where=f"job {job.name}", got=f"{len(shards)} shards")
-    return shards[0]
+    checkpoints = [name for name in names if name.startswith("step-")]
+    is_training = bool(checkpoints) and storage.exists(folder.at("status"))
+    if not is_training:
+        return names[-_MAX_PROGRESS_NAMES:]
+    # Only a complete checkpoint counts, or a save that always fails would pass for progress.
+    for name in reversed(checkpoints):
+        if storage.exists(folder.at("progress", name, "index.json")):
+            return [name]
+    return []

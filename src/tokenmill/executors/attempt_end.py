@@ -1,5 +1,6 @@
-"""Records how an attempt has ended. A gang records an error at once, since its cleanup may hang."""
+"""The end of an attempt: its record, its error, and the outputs that it will not commit."""
 
+import os
 import time
 import traceback
 from collections.abc import Mapping
@@ -7,8 +8,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.base.system import peak_rss_bytes
-from tokenmill.errors import GangError, TokenmillError
+from tokenmill.config import values
+from tokenmill.errors import FixScope, GangError, StorageError, TokenmillError
 from tokenmill.executors.documents.attempts import record_search_step
 from tokenmill.executors.gangs.ending import MAX_CLEANUP_SECONDS, exit_after, holds_nccl
 from tokenmill.run_folder.evidence.failures import error_class
@@ -16,6 +19,7 @@ from tokenmill.run_folder.evidence.last_failure import note_failure
 from tokenmill.run_folder.evidence.records import AttemptFailure
 from tokenmill.run_folder.jobs.job import Task, cpu_seconds
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.task.document_watch import SearchStep
 
 __all__: list[str] = []
@@ -76,3 +80,48 @@ class ErrorRecorder:
         if message != self.logged:
             self.logged = message
             self.task.log.error("%s", "".join(traceback.format_exception(error)))
+
+    def exit_on_hang(self, error: GangError, *, has_scheduler: bool) -> None:
+        """Record a hang and exit the process: the entry's thread may be stuck in native code."""
+        try:
+            if not self.is_recorded:  # else the hang only follows from that error
+                record_end(self.folder, self.record, self.task, "error", error)
+            # On a cluster a node may be at fault, which the supervisor or the driver decides.
+            if not has_scheduler:
+                self.folder.quarantine_if_due(self.task.shard.index)
+        finally:
+            os._exit(1)
+
+
+def explain_error(folder: JobFolder, task: Task, error: Exception) -> Exception:
+    """Return an entry's error as users should see it, with a fix for a full disk or a missing package."""
+    explained = full_disk_error(error, folder.run_url) or error
+    if isinstance(explained, ModuleNotFoundError) and explained.name:
+        explained = values.missing_package(explained.name, task.job.entry)
+    if isinstance(explained, TokenmillError):
+        explained.scope_fix(FixScope(job=task.job.name))
+    return explained
+
+
+def find_winner(folder: JobFolder, task: Task) -> str:
+    """The attempt that has committed the task's shard; empty if none has, or if that is unknown."""
+    try:
+        return str(folder.committed(task.shard.index)["attempt"])
+    except (TokenmillError, OSError):
+        return ""
+
+
+def discard_outputs(folder: JobFolder, task: Task, error: BaseException | None) -> None:
+    """Remove the private files of an attempt that will not be committed; ``tokenmill gc`` finds what stays.
+
+    They are kept if a record may still refer to them: on stores without exclusive creation, and after a
+    store failed to confirm whether it took the record.
+    """
+    if isinstance(error, StorageError) and not storage.is_local(folder.url):
+        return
+    with suppress(StorageError):  # do not mask the attempt's own error
+        if not storage.is_exclusive(folder.url):
+            return
+        for output in task.outputs:
+            if task.attempt in output["path"]:  # adopted files belong to the job's progress
+                storage.remove(folder.at(output["path"]))

@@ -1,10 +1,18 @@
-"""Launches and the interface of executors.
+"""Launches, and the ``Executor`` interface through which the driver starts them.
 
-A launch is a set of tasks for one job, started or queued together. Its token names everything that belongs
-to it, at the scheduler too, because scheduler ids are reused. The tasks of an array take shards
-independently. The tasks of a gang are ranks, which start together and work on one shard.
+    driver ── Launch ──► Executor.launch ──► record_intent, then task_command for each task ──► workers
+    driver ◄── tokens ── Executor.live
 
-A back end implements ``Executor``, and the driver calls it. The other protocols here are optional.
+A task is one worker process, and a shard is one piece of a job's input. A launch is a set of tasks for one
+job, which are started or queued together. A job gets another launch whenever its tasks end with work left.
+
+A job is an array or a gang. The tasks of an array take shards independently. The tasks of a gang are ranks,
+which start together and work on one shard, as in training.
+
+Usually each launch has its own allocation at the scheduler. To wait in the queue only once, several jobs can
+share one allocation instead. A second driver then runs inside that allocation and launches their tasks.
+
+Every back end implements ``Executor``. The optional parts of the interface are in ``capabilities``.
 """
 
 import os
@@ -33,12 +41,13 @@ __all__ = [
     "task_command",
 ]
 
+# Marker files in the folder of a launch.
 START_NOTE = "allocation.out"
-"""File in the folder of each placeholder, written when its shared allocation starts."""
+"""The launch's shared allocation has started."""
 STOPPED_MARK = "stopped"
-"""File in a launch's folder: it ends with exit code 0 although work is left, so no child may wait for it."""
+"""The launch exits with code 0 although work is left, so no dependent job may be queued behind it."""
 PREEMPTIBLE_MARK = "preemptible"
-"""File in an array's launch folder: its tasks may end as preempted although they have done all the work."""
+"""The scheduler may report a task of this array as preempted even after all the work is done."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,33 +55,36 @@ class Launch:
     """A set of tasks for one job."""
 
     token: str
-    """Unique name: eight hexadecimal digits."""
+    """Random name of the launch, in the run folder and at the scheduler, whose own ids are reused."""
     folder: JobFolder
     num_tasks: int
     """Tasks (array) or ranks (gang)."""
     after: tuple["Launch", ...] = ()
-    """Launches of parents that must succeed first; only for executors that queue."""
+    """Launches of parent jobs that must succeed first; only for executors that queue."""
     resources: Resources | None = None
     """Resources that override the job's, for example after attempts ran out of memory."""
     exclude: tuple[str, ...] = ()
     """Nodes to avoid."""
     epoch: int = 0
-    """Epoch of the driver that made the launch."""
+    """Number of the driver that made the launch. Each new driver of a run has a higher number."""
     recipe: Recipe | None = None
-    """The recipe of a dry run, which has recorded none."""
+    """Only set in a dry run, where the executor cannot read the recipe from the run folder."""
     allocation: str = ""
     """Token of the allocation that it shares with other jobs; empty if it has its own."""
     partner_slots: Mapping[str, int] = field(default_factory=dict, compare=False)
-    """Trainer or sampler that this job or a launched one still lacks -> its slots in a limited queue."""
+    """Queue slots to keep free, by job name, where the scheduler limits a user's jobs.
+
+    Partners are jobs that must run at the same time, such as the trainer and the sampler of GRPO.
+    """
 
     @property
     def is_placeholder(self) -> bool:
-        """Whether the launch only represents a shared allocation, whose own driver launches the tasks."""
+        """Whether the launch only queues a shared allocation, and starts no tasks itself."""
         return self.token == self.allocation
 
     @property
     def asked(self) -> Resources:
-        """Resources requested for a task of this launch."""
+        """The CPUs, GPUs, memory and time that the launch requests for each task."""
         return self.resources or self.folder.job.resources
 
     @property
@@ -103,16 +115,16 @@ class Executor(Protocol):
         """Start or queue the tasks."""
 
     def live(self, launches: Sequence[Launch]) -> set[str] | None:
-        """Tokens of launches of which a task may still run; None if that is unknown now."""
+        """Return the tokens of the queued or running launches; None if the scheduler does not answer."""
 
     def tasks_left(self, launch: Launch) -> Set[int] | None:
-        """Return the indices of a launch's queued or running tasks; None if they are not known singly."""
+        """Return the indices of a launch's queued or running tasks; None if they are unknown."""
 
     def ends(self, launch: Launch) -> Mapping[str, str]:
-        """Return why the tasks of a launch ended, where known: a class of ``failures`` by scheduler id."""
+        """Return why each task ended, by the scheduler's id of the task, such as ``{"81_3": "oom"}``."""
 
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Prompt the tasks of a complete job to check whether their shards are done."""
+        """Signal the remaining tasks of a complete job, so that they notice its completion and exit."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """End the tasks of launches."""
@@ -160,9 +172,10 @@ class BlockingExecutor:
 
 
 class Obstacle(NamedTuple):
-    """A reason for which a queued launch will not start by itself, and what to do."""
+    """A scheduler's report that a queued launch is stuck, for example because it is held."""
 
     action: Literal["relaunch", "fail", "wait"]
+    """The driver's response."""
     reason: str
 
 
@@ -174,12 +187,15 @@ def new_token() -> str:
 def record_intent(
     launch: Launch, executor: Executor | str, cluster: str = "", details: Mapping[str, Any] | None = None
 ) -> None:
-    """Record a launch before it starts, with its owner and the name of its cluster.
+    """Write a launch's ``intent.json`` before its tasks start, so that any driver can find and cancel them.
 
-    An executor passes itself; its name alone is enough if it does not queue. ``details`` are further keys
-    of the record, which only that executor reads.
+    Args:
+        launch: the launch that is about to start.
+        executor: the calling executor. Its name is enough if it does not queue.
+        cluster: name of the cluster that gets the launch.
+        details: further keys of the record, which only this executor reads.
     """
-    value: dict[str, Any] = {
+    intent: dict[str, Any] = {
         "launch": launch.token,
         "number": len(launch.folder.launch_order()),
         "executor": executor if isinstance(executor, str) else executor.name,
@@ -195,16 +211,21 @@ def record_intent(
         **(details or {}),
     }
     if launch.allocation:
-        value["allocation"] = launch.allocation
+        intent["allocation"] = launch.allocation
     if not isinstance(executor, str):
-        value["queues"] = executor.queues
-    storage.write_atomic(storage.join(launch.url, "intent.json"), storage.dump_json(value, indent=1))
+        intent["queues"] = executor.queues
+    storage.write_atomic(storage.join(launch.url, "intent.json"), storage.dump_json(intent, indent=1))
 
 
-def is_queued(folder: JobFolder, launch: str) -> bool:
-    """Whether a launch was given to a scheduler, so that its tasks outlive their driver."""
-    intent = folder.intent(launch)
-    return bool(intent.get("queues", intent.get("executor") == "slurm"))  # SLURM's records omit the key
+def task_command(launch: Launch, task: int, local_rank: int = 0, python: str = sys.executable) -> list[str]:
+    """Return the command that runs one task of a launch, or one rank of a gang, under any scheduler.
+
+    Its exit code is 0 if it ended well, 85 if it stopped on request or for its time limit, and else 1.
+    """
+    words = python_command("-u", "-m", "tokenmill.executors.worker", python=python)
+    words += ["--job-folder", launch.folder.url, "--launch", launch.token]
+    words += ["--num-tasks", str(launch.num_tasks), "--task", str(task), "--local-rank", str(local_rank)]
+    return words
 
 
 def check_recorded(launch: Launch, executor: Executor) -> None:
@@ -217,21 +238,12 @@ def check_recorded(launch: Launch, executor: Executor) -> None:
         )
 
 
-def task_command(launch: Launch, task: int, local_rank: int = 0, python: str = sys.executable) -> list[str]:
-    """Return the command that runs one task of a launch, or one rank of a gang, under any scheduler.
-
-    Its exit code is 0 if it ended well, 85 if it stopped on request or for its time limit, and else 1.
-    """
-    words = python_command("-u", "-m", "tokenmill.executors.worker", python=python)
-    words += [
-        "--job-folder",
-        launch.folder.url,
-        "--launch",
-        launch.token,
-        "--num-tasks",
-        str(launch.num_tasks),
-    ]
-    return [*words, "--task", str(task), "--local-rank", str(local_rank)]
+def is_queued(folder: JobFolder, launch: str) -> bool:
+    """Whether a launch was given to a scheduler, so that its tasks outlive their driver."""
+    intent = folder.intent(launch)
+    if "queues" in intent:
+        return bool(intent["queues"])
+    return intent.get("executor") == "slurm"  # SLURM's records omit the key
 
 
 def launches_of(folder: JobFolder) -> list[Launch]:

@@ -40,7 +40,7 @@ def await_plan(folder: JobFolder, place: TaskPosition, stop: Stop) -> None:
     planner = int(folder.holder(claim, 0, 0)["task"])
     observer = Observer(folder, place.launch, folder.job.resources.lease_seconds)
     pause = MIN_PAUSE_SECONDS
-    while not folder.has_plan() and planner != place.index and stop.leaves(0.0):
+    while not folder.has_plan() and planner != place.index and stop.has_time_for(0.0):
         if observer.is_silent(planner, folder.heartbeat(place.launch, planner)):
             return
         time.sleep(pause)

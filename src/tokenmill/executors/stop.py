@@ -87,6 +87,10 @@ class Stop:
         """Whether a stop was requested."""
         return self._requested.is_set()
 
-    def leaves(self, seconds: float) -> bool:
+    def has_time_for(self, seconds: float) -> bool:
         """Whether there is time left for work of this duration."""
         return not self.requested() and time.monotonic() + seconds < self._deadline
+
+    def is_due(self) -> bool:
+        """Whether a stop was requested or the time is over."""
+        return not self.has_time_for(0.0)

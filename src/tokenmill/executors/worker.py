@@ -1,11 +1,12 @@
-"""The worker: one task, which takes shards of a job until none is left or its time is over.
+"""The worker: the process of one task, which works on shards until none is left or its time is over.
 
     main ──► prepare_process ──► work ──► array.work_array or gang_rank.work_gang ──► exit code
 
-A scheduler starts ``main``, and other executors call ``work``. A pool is a process that starts the workers of
-one node and hands them shards. Throughout, ``place`` is the position of the task in its launch.
+A scheduler starts ``main``. Executors without a scheduler set up the process themselves, and call ``work``.
+A pool is a process that forks all workers of one node and hands them shards (``backends.pool``).
 
-The same code runs in every executor. Only this module and ``environment`` read the environment.
+Three values are passed throughout. ``folder`` reads and writes the job's folder. ``place`` says which task or
+rank of which launch this is. ``stop`` knows whether a signal or the time limit asks the task to end.
 """
 
 import argparse
@@ -48,7 +49,19 @@ EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_STOPPED = 85
 """Not finished, but nothing went wrong: launch the job again."""
-_GANG_CODES = {"done": EXIT_DONE, "late": EXIT_DONE, "stopped": EXIT_STOPPED, "error": EXIT_FAILED}
+_EXIT_CODES = {"done": EXIT_DONE, "late": EXIT_DONE, "stopped": EXIT_STOPPED, "error": EXIT_FAILED}
+"""Exit code for each outcome of a rank's attempt. "late" means that another attempt finished first."""
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
+    options = build_parser("tokenmill.executors.worker").parse_args(arguments)
+    try:
+        folder, stop = prepare_process(options)
+        place = _find_position(folder, options)
+        return work(folder, place, stop)
+    except TokenmillError as error:
+        return report_error(error)
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
@@ -56,11 +69,12 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog=program, description="Work on a job's shards.")
     parser.add_argument("--job-folder", required=True)
     parser.add_argument("--launch", required=True)
-    parser.add_argument("--first-task", type=int, default=0)
+    parser.add_argument("--first-task", type=int, default=0)  # a large launch has several SLURM arrays
     parser.add_argument("--num-tasks", type=int, default=1)
+    # A long gang is queued as a chain of SLURM jobs, the segments. In each, a supervisor restarts the ranks.
     parser.add_argument("--segment", type=int, default=0)
     parser.add_argument("--step", type=int, help="restarts by the gang's supervisor, if it has one")
-    parser.add_argument("--signal-seconds", type=float, default=0.0)
+    parser.add_argument("--signal-seconds", type=float, default=0.0)  # the warning before the time limit
     parser.add_argument("--code", default="", help="in a container: digest of the driver's tokenmill")
     parser.add_argument("--task", type=int, help="without SLURM: the number of this task, or its rank")
     parser.add_argument("--local-rank", type=int, default=0, help="with --task: the rank within the node")
@@ -69,49 +83,44 @@ def build_parser(program: str) -> argparse.ArgumentParser:
 
 def prepare_process(options: argparse.Namespace) -> tuple[JobFolder, Stop]:
     """Set up the code, secrets, logging and signals of a process that a scheduler has started."""
-    if options.code:
+    is_in_container = bool(options.code)
+    if is_in_container:
         enter_container(options.code)
     folder = JobFolder(options.job_folder)
     # Secrets come first, so that the log handler gets the redacting sys.stdout.
     install_secrets(folder)
     log_to_stdout()
-    if (snapshot := loader.active_snapshot()) and variable("SLURM_LOCALID") in ("", "0"):
+    # A snapshot is the run's frozen copy of the code. It lacks the installed packages, which may change.
+    snapshot = loader.active_snapshot()
+    is_first_on_node = variable("SLURM_LOCALID") in ("", "0")
+    if snapshot and is_first_on_node:
         check_packages(snapshot, "task")
-    collect_less_often()
-    limit = folder.intent(options.launch).get("time_seconds", folder.job.resources.time_seconds)
-    # The ranks of a gang stop on SLURM's notice, and their supervisor keeps the deadline.
-    left = find_seconds_left(folder.at("submissions", options.launch), may_query=folder.job.layout == "array")
-    stop = Stop(min(limit or left, left), options.signal_seconds)
+    collect_less_often()  # garbage collections slow down the import of torch
+    stop = Stop(_find_time_limit(folder, options.launch), options.signal_seconds)
     stop.install_handlers()
-    if options.code:  # the notice of a gang in apptainer: see sites.container
+    if is_in_container:  # under apptainer, this signal warns a gang of the time limit
         signal.signal(signal.SIGWINCH, stop.request)
     return folder, stop
 
 
-def report_error(error: TokenmillError | OSError) -> int:
-    """Print the error that ends a task, and return the task's exit code."""
-    print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
-    return EXIT_FAILED
+def _find_time_limit(folder: JobFolder, launch: str) -> float:
+    """Return the seconds that this task may run. SLURM may have granted less than the launch requested."""
+    requested: float = folder.intent(launch).get("time_seconds", folder.job.resources.time_seconds)
+    # The ranks of a gang need not query SLURM, since their supervisor watches the deadline.
+    granted = find_seconds_left(folder.at("submissions", launch), may_query=folder.job.layout == "array")
+    return min(requested, granted) if requested else granted
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Entry of a batch script: ``python -m tokenmill.executors.worker``."""
-    options = build_parser("tokenmill.executors.worker").parse_args(arguments)
-    try:
-        folder, stop = prepare_process(options)
-        if options.task is not None:
-            return work(folder, _given_position(folder, options), stop)
+def _find_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosition:
+    """Return this task's position, from the command line if that has ``--task``, and otherwise from SLURM."""
+    if options.task is None:
         place = slurm_position(options.launch, options.first_task, options.num_tasks, options.segment)
-        if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):  # the cluster has no arrays
+        if folder.job.layout == "array" and not variable("SLURM_ARRAY_TASK_ID"):
+            # On a cluster without job arrays, each task is a SLURM job of its own.
             place = replace(place, index=options.first_task, num_tasks=options.num_tasks)
-        return work(folder, replace(place, step=options.step, on_slurm=True), stop)
-    except TokenmillError as error:
-        return report_error(error)
-
-
-def _given_position(folder: JobFolder, options: argparse.Namespace) -> TaskPosition:
-    """Position of a task that was started by ``launch.task_command``."""
-    place = TaskPosition(launch=options.launch, on_slurm=is_queued(folder, options.launch))
+        return replace(place, step=options.step, on_slurm=True)
+    has_scheduler = is_queued(folder, options.launch)
+    place = TaskPosition(launch=options.launch, on_slurm=has_scheduler)  # the field covers any scheduler
     if folder.job.layout == "gang":
         return replace(place, rank=options.task, world_size=options.num_tasks, local_rank=options.local_rank)
     return replace(place, index=options.task, num_tasks=options.num_tasks)
@@ -166,26 +175,31 @@ def work(
         place: position of this task in its launch.
         stop: stop request and time limit.
         take: returns the next shard, or None; by default tasks coordinate through lease files.
-        link: to the pool of workers that has started this one, if any.
+        link: the connection to the pool, if a pool has started this worker.
 
     Raises:
         TokenmillError: the job cannot be worked on at all.
     """
-    if link is not None:  # the pool does the steps around work_array once for all its workers
+    if link is not None:  # the pool checks the version and finishes the job for all its workers
         work_array(folder, place, stop, take, link)
-        return EXIT_DONE if stop.leaves(0.0) else EXIT_STOPPED
+        return EXIT_STOPPED if stop.is_due() else EXIT_DONE
     check_version(folder)
-    use_node_caches()
+    use_node_caches()  # compiled GPU kernels stay on this node
     if place.world_size > 1:
         return _work_with_peers(folder, place, stop)
-    if folder.job.layout == "gang":
-        return _GANG_CODES[work_gang(folder, place, stop)]
+    if folder.job.layout == "gang":  # a gang of one rank
+        outcome = work_gang(folder, place, stop)
+        return _EXIT_CODES[outcome]
     work_array(folder, place, stop, take)
     return finish_array(folder, place.launch, stop)
 
 
 def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
-    """Work as one of several ranks. Under NCCL, any outcome other than done ends the process here."""
+    """Work as one of several ranks, and return the exit code.
+
+    An unfinished attempt may leave an NCCL process group behind, whose shutdown would wait for the other
+    ranks. ``leave_nccl`` gets rid of the group, by ending this process if necessary.
+    """
     try:
         outcome = work_gang(folder, place, stop)
     except BaseException:
@@ -197,13 +211,38 @@ def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
     if outcome != "done" and holds_nccl():
         if outcome == "error":
             report_exit(folder.job.name, folder.url)
-        leave_nccl(_GANG_CODES[outcome], is_orderly=outcome != "error")
-    return _GANG_CODES[outcome]
+        leave_nccl(_EXIT_CODES[outcome], is_orderly=outcome != "error")
+    return _EXIT_CODES[outcome]
+
+
+def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
+    """Publish the manifest if every shard is done, and return the exit code of a task or a pool."""
+    is_complete = folder.finish(launch)
+    if is_complete:
+        _unblock_dependent_jobs(folder, launch)
+        return EXIT_DONE
+    if folder.quarantined():  # shards that have used up their retries
+        return EXIT_FAILED
+    # Shards are left. Unless this task was stopped or ran out of time, it has done its share.
+    return EXIT_STOPPED if stop.is_due() else EXIT_DONE
+
+
+def _unblock_dependent_jobs(folder: JobFolder, launch: str) -> None:
+    """Let the SLURM jobs that wait for this complete array start, however its tasks end.
+
+    Otherwise SLURM would cancel those jobs if it counted one of the tasks as preempted.
+    """
+    if launch not in variable("SLURM_JOB_NAME"):  # the launch has no SLURM job of its own
+        return
+    # Only the task that deletes the marker file continues. A launch that cannot be preempted has no marker.
+    with contextlib.suppress(OSError):
+        storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
+        subprocess.run(python_command("-m", "tokenmill.backends.slurm.cluster.dependents"), check=False)
 
 
 def check_version(folder: JobFolder) -> None:
     """Raise ``VersionError`` if another version or build of tokenmill launched the job."""
-    if loader.active_snapshot():  # the launch chose this code, whichever driver has written the record since
+    if loader.active_snapshot():  # the launch itself chose this snapshot, so the code is the right one
         return
     wanted = read_driver_version(folder.record)
     if wanted != tokenmill.__version__:
@@ -217,25 +256,10 @@ def check_version(folder: JobFolder) -> None:
     check_code(folder.record, folder.url)
 
 
-def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
-    """Publish the manifest if every shard is done, and return the exit code of a task or a pool."""
-    if folder.finish(launch):
-        _release_children(folder, launch)
-        return EXIT_DONE
-    if folder.quarantined():
-        return EXIT_FAILED
-    # Shards are left. Unless this task was stopped or ran out of time, it has done its share.
-    return EXIT_STOPPED if not stop.leaves(0.0) else EXIT_DONE
-
-
-def _release_children(folder: JobFolder, launch: str) -> None:
-    """Keep SLURM from cancelling the jobs behind a complete array if it counts a task as preempted."""
-    if launch not in variable("SLURM_JOB_NAME"):
-        return
-    module = "tokenmill.backends.slurm.cluster.dependents"
-    with contextlib.suppress(OSError):  # there is no mark, or another task has taken it
-        storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
-        subprocess.run(python_command("-m", module), check=False)
+def report_error(error: TokenmillError | OSError) -> int:
+    """Print the error that ends a task, and return the task's exit code."""
+    print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+    return EXIT_FAILED
 
 
 if __name__ == "__main__":

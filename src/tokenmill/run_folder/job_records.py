@@ -1,6 +1,26 @@
 """The records of a job's definition, launches, heartbeats, attempts and quarantine.
 
 Callers use the subclass ``ledger.JobFolder``, which adds the plan, the leases, the commits and the manifest.
+Besides those, a job's folder holds:
+
+    submissions/<launch>/  intent, batch scripts, receipts
+    heartbeats/<launch>/ one per task or pool, rewritten while it lives; the journals of pools
+    attempts/            one record per attempt
+    logs/                one log per attempt
+    folded/              archives of heartbeats, records and logs that no longer change
+    quarantine/          shards that failed too often
+    progress/            checkpoints of a gang, or stages of a divided job, shared by its attempts
+    curves/              the numbers of every step of a training, for live curves
+    episodes/            the best and the worst episode of some steps of a reinforcement learning
+    starts.json          the options and the checkpoint that a training began with
+    status/              step, loss and times of each attempt of a training
+    verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
+    pause.json           a server's refusal, after which all tasks wait
+    last_failure.json    cause of a gang's newest failure
+    now.json             progress message of a running attempt
+    stall.json           message of an attempt that has stalled on a document
+    readers/             other runs that read its results, for ``gc``
+    released/            ports whose files were removed to save space
 """
 
 import contextlib
@@ -29,13 +49,8 @@ from tokenmill.run_folder.files.places import Relocator, describe_place, resolve
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
 from tokenmill.run_folder.jobs.kinds import read_kind
-from tokenmill.run_folder.jobs.plan import (
-    load_header,
-)
-from tokenmill.run_folder.jobs.sources import (
-    Source,
-    recorded_source,
-)
+from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.jobs.sources import Source, recorded_source
 from tokenmill.run_folder.quota.attempts import AttemptFiles
 from tokenmill.run_folder.quota.folding import folded_heartbeats
 from tokenmill.run_folder.secrets import Redactor
@@ -81,6 +96,11 @@ class JobRecords:
             if storage.exists(url):  # else it was folded a moment ago
                 raise
             return None
+
+    def _clear_cached(self, *names: str) -> None:
+        """Make these cached properties read their files again."""
+        for name in names:
+            self.__dict__.pop(name, None)
 
     # The definition, in job.yaml
 
@@ -133,15 +153,23 @@ class JobRecords:
     def _first_format(self) -> int:
         return int(self.record.get("first_format", self.record["format"]))
 
-    def _describe_place(self, sources: Mapping[str, Source]) -> dict[str, Any]:
+    def _describe_location(self, sources: Mapping[str, Source]) -> dict[str, Any]:
         urls = (url for source in sources.values() for url in source.urls)
         return describe_place(self.run_url, map(find_run, urls))
 
     def _write_record(self, record: Mapping[str, Any]) -> None:
         text = json.dumps(record, indent=2, ensure_ascii=False)  # valid YAML, and fast to parse
         storage.write_atomic(self.at(JOB_YAML), text.encode() + b"\n")
-        for name in ("record", "job", "relocator"):
-            self.__dict__.pop(name, None)
+        self._clear_cached("record", "job", "relocator")
+
+    def _keep_origin(self, record: dict[str, Any]) -> None:
+        """Add the format, the run's path and the sources that the job began with to its new record."""
+        record["first_format"] = self._first_format
+        # A plan of an earlier release does not record where the run was.
+        record["first_home"] = self.record.get("first_home", self.relocator.home)
+        first_sources = self.record.get("first_sources", self.record["sources"])
+        if first_sources != record["sources"]:
+            record["first_sources"] = first_sources  # outputs may be named after them
 
     def upgrade(self) -> None:
         """Record the current format, so that earlier releases refuse folded and released files."""
@@ -180,7 +208,8 @@ class JobRecords:
         for launch in reversed(self.launch_order()[num_reset:]):
             if self.attempt_files.has_begun(launch):
                 break
-            idle += not self.intent(launch)["after"]
+            if not self.intent(launch)["after"]:
+                idle += 1
         return idle
 
     def reset_idle_launches(self) -> None:
@@ -250,6 +279,14 @@ class JobRecords:
         """Return the result of ``attempts`` as ``AttemptRecord`` objects."""
         return list(map(AttemptRecord, self.attempts(part)))
 
+    def read_shard_attempts(self, shard: int) -> list[AttemptRecord]:
+        """Return the records of all attempts at a shard."""
+        return self.read_attempts(f"{shard:05d}.")
+
+    def read_rank_attempt(self, shard: int, attempt: str, rank: int) -> list[AttemptRecord]:
+        """Return one rank's record of an attempt, in a list that is empty if there is none."""
+        return read_records(self.attempts(f"{shard:05d}.{attempt}.rank{rank}."))
+
     def read_first_ranks(self) -> list[AttemptRecord]:
         """Rank 0's record of each attempt, in any order."""
         return list(map(AttemptRecord, self.attempt_files.read_new(set(), only_rank0=True)))
@@ -271,7 +308,7 @@ class JobRecords:
         """The ``recent_attempts`` at a shard, in order of their sequence numbers."""
         return read_records(self.recent_attempts(f"{shard:05d}."), self.launch_number)
 
-    def last_class(self, shard: int) -> str:
+    def last_failure_class(self, shard: int) -> str:
         """Failure class of the last attempt at a shard; empty if there was none or it did not fail."""
         records = self.shard_history(shard)
         return records[-1].kind if records and records[-1].has_class else ""
@@ -287,7 +324,7 @@ class JobRecords:
     # Quarantine and cancellation
 
     def quarantine(self, shard: int, reason: str | AttemptFailure) -> None:
-        """Quarantine a shard: no task attempts it again until it is released."""
+        """Quarantine a shard: no task attempts it again until ``clear_quarantine``."""
         facts = {"reason": reason} if isinstance(reason, str) else reason.to_json("reason")
         storage.publish_once(self._quarantine_url(shard), storage.dump_json({"shard": shard, **facts}))
 
@@ -311,7 +348,7 @@ class JobRecords:
         records = [storage.read_json(self.at(path)) for path in self._layout.paths("quarantine")]
         return {record["shard"]: AttemptFailure.from_json(record, "reason") for record in records}
 
-    def release(self) -> None:
+    def clear_quarantine(self) -> None:
         """Take all shards out of quarantine and reset their failure counts."""
         for record in map(AttemptRecord, self.recent_attempts()):
             if record.has_failed:

@@ -1,40 +1,22 @@
-"""The ledger: the paths and records of a job's folder, which are the only source of truth.
+"""The ledger: the files in a job's folder that say which work exists and which work is done.
 
     jobs/<name>-<identity>/
-      job.yaml             the job's definition, kind and sources; written as JSON, which is valid YAML
-      plan.jsonl           the shards, written once
-      submissions/<launch>/  intent, batch scripts, receipts
-      leases/<launch>/     advisory: which task took which shard
-      heartbeats/<launch>/ one per task or pool, rewritten while it lives; the journals of pools
-      attempts/            one record per attempt
-      logs/                one log per attempt
-      folded/              archives of heartbeats, records and logs that no longer change
-      data/                outputs under names that hold the attempt
-      done/                commit records: the first attempt to publish one wins
-      quarantine/          shards that failed too often
-      progress/            checkpoints of a gang, or stages of a divided job, shared by its attempts
-      curves/              the numbers of every step of a training, for live curves
-      episodes/            the best and the worst episode of some steps of a reinforcement learning
-      starts.json          the options and the checkpoint that a training began with
-      status/              step, loss and times of each attempt of a training
-      verdicts/            causes of a gang's failed attempts; see ``nodes.blame``
-      pause.json           a server's refusal, after which all tasks wait
-      last_failure.json    cause of a gang's newest failure
-      now.json             progress message of a running attempt
-      stall.json           message of an attempt that has stalled on a document
-      manifest.json        published when every shard is done; what the next job reads
-      readers/             other runs that read its results, for ``gc``
-      released/            ports whose files were removed to save space
-      withdrawn/           records that no longer count, as they were
+      job.yaml          1. write_job         the driver records the job and the sources of its inputs
+      plan.jsonl        2. ensure_plan       the input files are cut into shards
+      leases/<launch>/  3. lease             a task takes a shard, so that other tasks skip it
+      data/                                  its attempt writes outputs, under names of its own
+      done/             4. commit            the first attempt to finish lists its outputs for the shard
+      manifest.json     5. publish_manifest  all commit records are merged; the next job reads only this
+      withdrawn/                             records that no longer count, as after a change of the inputs
 
-Large jobs have a subfolder for every group of a thousand shards; see ``files.layout``.
+Steps 2 to 5 publish a file: they create it whole, unless it exists. So any number of processes may race, and
+one wins. A shard is done when its commit record exists, whatever a scheduler reports.
 
-To publish a file is to create it whole, unless it exists. To fold files is to pack many small ones into one.
-To withdraw a record is to move it to ``withdrawn/``. A port is a named output of a job, and a source says
-where an input comes from. A divided job works in stages, whose shards exchange scratch files.
+A port is a named output of a job. The source of an input is a list of paths, a port of another job, or
+several such parts. To release a port is to delete its files once no job needs them, which saves space.
+The records of shards are stored in groups of a thousand. To fold records is to pack them into one file.
 
-Scheduler ids, states and exit codes are hints. A shard is done when its commit record exists, whatever a
-scheduler reports.
+The base class ``JobRecords`` has the rest of the folder: launches, heartbeats, attempts and quarantine.
 """
 
 import contextlib
@@ -53,10 +35,7 @@ from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, is_reference, number_of
 from tokenmill.run_folder.files.marks import end_restoring, refuse_released
-from tokenmill.run_folder.files.paths import (
-    has_manifest,
-    is_job,
-)
+from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.files.removal import Remover, withdraw_progress
 from tokenmill.run_folder.files.versions import build_version_keys
 from tokenmill.run_folder.job_records import FORMAT, JobRecords, list_planned_rows
@@ -89,21 +68,23 @@ _REVISION = 10
 
 
 class JobFolder(JobRecords):
-    """All reading and writing of one job's folder."""
+    """One job's folder. ``self.at(name)`` is a URL in it, and ``self.record`` is job.yaml."""
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
         self.folding = Folding(self._layout, self._commits)
         self._is_tidy = False
+        self._cached_plan_header: dict[str, Any] | None = None
 
-    # the job
+    # 1. The job
 
     def write_job(
         self, job: Job, identity: str, sources: Mapping[str, Source], edits: Mapping[str, str] | None = None
     ) -> None:
         """Record the job, or check that the folder holds the same job.
 
-        Resources may change between launches, so the record is rewritten. ``edits`` is ``Node.edits``.
+        Resources may change between launches, so the record is rewritten. ``edits`` notes the edits of
+        custom code or models that have gone into the identity.
 
         Raises:
             IdentityError: the folder holds another job.
@@ -118,11 +99,11 @@ class JobFolder(JobRecords):
                 name: json.loads(storage.dump_json(asdict(source))) for name, source in sources.items()
             },
             "kind": asdict(job.kind),
-            "place": self._describe_place(sources),
+            "place": self._describe_location(sources),  # to find the inputs again if the run is moved
         }
         if edits:
             record["edits"] = dict(edits)
-        if is_job(self.url):
+        if is_job(self.url):  # the job is resumed
             old = self.record["identity"]
             if old != identity:
                 raise IdentityError(
@@ -132,23 +113,21 @@ class JobFolder(JobRecords):
                     got=f"identity {old}",
                     fix="use another run folder, or remove this one",
                 )
-            record["first_format"] = self._first_format
+            self._keep_origin(record)  # the format, path and sources that the job began with
             record["revision"] = self.revision
-            # A plan of an earlier release has no place of its own.
-            record["first_home"] = self.record.get("first_home", self.relocator.home)
-            if (first := self.record.get("first_sources", self.record["sources"])) != record["sources"]:
-                record["first_sources"] = first  # outputs may be named after them
-            self._store_moves(sources)
+            self._update_moved_paths(sources)
         self._write_record(record)
 
-    def _store_moves(self, sources: Mapping[str, Source]) -> None:
-        """After a move, give the plan the new paths, or each of thousands of tasks would search for them."""
-        recorded = {name: recorded_source(value) for name, value in self.record["sources"].items()}
-        if (self.relocator.has_moved or recorded != sources) and storage.exists(self.at("plan.jsonl")):
-            with contextlib.suppress(StorageError):  # the plan's reader reports a damage
-                named = [result.folder for source in sources.values() for result in source.results]
-                store_relocated_plan(self.at("plan.jsonl"), self._describe_place(sources), named)
-            self.__dict__.pop("_plan_header", None)
+    def _update_moved_paths(self, sources: Mapping[str, Source]) -> None:
+        """If the run or an input has moved, put the new paths into the plan, so that no task must search."""
+        old_sources = {name: recorded_source(value) for name, value in self.record["sources"].items()}
+        has_moved = self.relocator.has_moved or old_sources != sources
+        if not has_moved or not self.has_plan():
+            return
+        with contextlib.suppress(StorageError):  # a damaged plan is reported when it is read
+            parents = [result.folder for source in sources.values() for result in source.results]
+            store_relocated_plan(self.at("plan.jsonl"), self._describe_location(sources), parents)
+        self._cached_plan_header = None
 
     @property
     def revision(self) -> int:
@@ -156,7 +135,7 @@ class JobFolder(JobRecords):
         is_recorded = "record" in self.__dict__ or is_job(self.url)
         return int(self.record.get("revision", 1)) if is_recorded else _REVISION
 
-    # the plan
+    # 2. The plan
 
     def ensure_plan(self) -> Plan:
         """The plan; the first caller makes and publishes it.
@@ -170,85 +149,43 @@ class JobFolder(JobRecords):
     def prepare_plan(self) -> None:
         """Check that no input was released to save space, and publish the plan if there is none."""
         for name, source in self.sources.items():
-            for result in source.results:
+            for result in source.results:  # the parts that are ports of jobs
                 self._refuse_released(name, result, is_same_run=bool(source.folder))
         if not self.has_plan():
             self.publish_plan()
-
-    def has_plan(self) -> bool:
-        """Whether the plan is published."""
-        return storage.exists(self.at("plan.jsonl"))
 
     def _refuse_released(self, name: str, source: Source, *, is_same_run: bool) -> None:
         try:
             refuse_released(source.folder, source.port, f"{self.url}, input {name}", is_same_run=is_same_run)
         except InputError:
-            if not has_manifest(self.url):  # else a surplus task, with nothing to do
+            if not has_manifest(self.url):  # a complete job no longer needs its inputs
                 raise
 
-    def list_input(self, name: str) -> list[InputFile]:
-        """List the files of an input, under the logical names that they had before any run was renamed."""
-        source = self.sources[name]
-        if len(source.results) < 2:
-            return input_files(source, name, self.run_url)
-        plans = list_planned_rows(self, source)
-        return files_of_parts(source.parts, lambda part: input_files(part, name, self.run_url), plans)
+    def has_plan(self) -> bool:
+        """Whether the plan is published."""
+        return storage.exists(self.at("plan.jsonl"))
 
     def publish_plan(self) -> None:
         """Make the plan from the inputs as they are now and publish it, unless there is one."""
         files = {name: self.list_input(name) for name in self.sources}
         shards = make_plan(self.job, files)
-        inputs = digest_of(files)
-        header = {"format": FORMAT, "identity": self.record["identity"], "inputs": inputs}
-        header["place"] = self._describe_place(self.sources)
+        digest = digest_of(files)
+        header = {"format": FORMAT, "identity": self.record["identity"], "inputs": digest}
+        header["place"] = self._describe_location(self.sources)
         # Withdraw first: once the plan exists, other tasks take every commit record for a finished shard.
-        self._withdraw_stale(inputs, {file.url for listed in files.values() for file in listed})
+        input_urls = {file.url for listed in files.values() for file in listed}
+        self._withdraw_stale_work(digest, input_urls)
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
 
-    def _withdraw_stale(self, inputs: str, urls: Set[str]) -> None:
-        """After a plan was withdrawn, drop the work that is based on other inputs than the new plan's."""
-        old, is_same = self.at("withdrawn", "plan.jsonl"), False
-        if not storage.exists(old):
-            return
-        with contextlib.suppress(StorageError):  # a damaged plan counts as different
-            is_same = load_header(old).get("inputs") == inputs
-        for info in () if is_same else storage.list_files(self.at("progress")):
-            if not storage.exists(self.at("plan.jsonl")):  # another worker may be ahead of this one
-                withdraw_progress(self.url, info.url, f"withdrawn/progress-before-{inputs[:10]}")
-        for commit in list(self.commits()):  # another worker may have committed under the new plan already
-            referred = {self.at(each["path"]) for each in commit["outputs"] if is_reference(each["path"])}
-            if not referred <= urls or not (is_same or commit.get("inputs") == inputs):
-                self.withdraw_commit(commit["shard"])
-
-    @cached_property
-    def _plan_header(self) -> dict[str, Any]:
-        return load_header(self.at("plan.jsonl"))
-
-    @property
-    def plan_inputs(self) -> str:
-        """Digest of the inputs that the plan was made from; empty if it is not recorded."""
-        return str(self._plan_header.get("inputs", ""))
-
-    def planned_bytes(self, name: str) -> int:
-        """Bytes of all files of an input, as planned."""
-        return sum(file[2] for file in self._plan_header["files"].get(name, ()))
-
-    def planned_files(self, name: str) -> dict[str, str]:
-        """URL -> logical name of the files of an input, as planned."""
-        return {file[0]: file[1] for file in self._plan_header["files"].get(name, ())}
-
-    def list_planned_pieces(self, name: str) -> tuple[Piece, ...]:
-        """Return the files of an input, each as one piece. A worker has read their list already."""
-        return Plan(self._plan_header, ()).list_files(name)
-
-    @cached_property
-    def referable(self) -> dict[str, frozenset[str]]:
-        """Value of ``Task.referable``; empty if shards of format 1 may have copied parts of the files."""
-        ports = [name for name, source in self.sources.items() if source.port and self._first_format > 1]
-        bases = {
-            name: (file.rpartition("/")[2] for file in self.planned_files(name).values()) for name in ports
-        }
-        return {name: frozenset(f".{base.partition('.')[2]}" for base in bases[name]) for name in ports}
+    def list_input(self, name: str) -> list[InputFile]:
+        """List the files of an input. Each has a URL, and a logical name that decides their order."""
+        source = self.sources[name]
+        if len(source.results) < 2:
+            return input_files(source, name, self.run_url)
+        # With several ports, logical names begin with the name of a run. Reuse the names from earlier plans,
+        # so that renaming a run does not change the order.
+        plans = list_planned_rows(self, source)
+        return files_of_parts(source.parts, lambda part: input_files(part, name, self.run_url), plans)
 
     def plan(self) -> Plan:
         """The published plan.
@@ -265,42 +202,77 @@ class JobFolder(JobRecords):
                 got=f"identity {header['identity']}",
                 fix="use another run folder",
             )
-        self.__dict__["_plan_header"] = header  # it lists all input, and is most of the file
+        self._cached_plan_header = header
         return plan
+
+    @property
+    def _plan_header(self) -> dict[str, Any]:
+        """The plan's first line. It lists all input files, so it is read only once."""
+        header = self._cached_plan_header
+        if header is None:
+            header = load_header(self.at("plan.jsonl"))
+            self._cached_plan_header = header
+        return header
 
     def num_shards(self) -> int | None:
         """Number of shards; None before the plan is made."""
-        if "_plan_header" not in self.__dict__ and not storage.exists(self.at("plan.jsonl")):
+        if self._cached_plan_header is None and not self.has_plan():
             return None
         return int(self._plan_header["num_shards"])
 
-    # leases, attempts, commits
+    @property
+    def plan_inputs(self) -> str:
+        """Digest of the inputs that the plan was made from; empty if it is not recorded."""
+        return str(self._plan_header.get("inputs", ""))
+
+    def planned_bytes(self, name: str) -> int:
+        """Bytes of all files of an input, as planned."""
+        return sum(num_bytes for _, _, num_bytes in self._plan_header["files"].get(name, ()))
+
+    def planned_files(self, name: str) -> dict[str, str]:
+        """URL -> logical name of the files of an input, as planned."""
+        return {url: logical_name for url, logical_name, _ in self._plan_header["files"].get(name, ())}
+
+    def list_planned_pieces(self, name: str) -> tuple[Piece, ...]:
+        """Return the files of an input, as planned. Each is a ``Piece`` that covers the whole file."""
+        return Plan(self._plan_header, ()).list_files(name)
+
+    @cached_property
+    def referable(self) -> dict[str, frozenset[str]]:
+        """The inputs whose files a task may output by reference, without a copy, and their extensions.
+
+        An example is ``{"documents": {".jsonl.zst"}}``. Only the ports of other jobs qualify.
+        """
+        extensions = {}
+        for name, source in self.sources.items():
+            if source.port and self._first_format > 1:  # a job that began in format 1 keeps copying
+                extensions[name] = frozenset(map(_find_extension, self.planned_files(name).values()))
+        return extensions
+
+    # 3. Leases
 
     def lease(self, launch: str, shard: int, holder: Mapping[str, Any], generation: int = 0) -> bool:
         """Take an advisory lease on a shard within a launch; False if another task has it.
 
-        ``holder`` must have the key ``task``. ``generation`` increases by one with each takeover.
+        ``holder`` describes the task, and must have the key ``task``. To take a shard over from a dead or
+        slow task, lease its next ``generation``.
         """
         url = self._lease_url(launch, shard, generation)
         return storage.publish_once(url, storage.dump_json(dict(holder)), durable=False)
+
+    def _lease_url(self, launch: str, shard: int, generation: int) -> str:
+        suffix = f".{generation}" if generation else ""
+        return self.at(self._layout.path(f"leases/{launch}", f"{shard:05d}{suffix}.json"))
 
     def leased(self, launch: str) -> dict[int, int]:
         """Shards taken within a launch, with the newest generation of their leases."""
         newest: dict[int, int] = {}
         for path in self._layout.paths(f"leases/{launch}"):
-            shard, *generation = path.rpartition("/")[2].removesuffix(".json").split(".")
-            newest[int(shard)] = max(newest.get(int(shard), 0), int(generation[0]) if generation else 0)
+            numbers = path.rpartition("/")[2].removesuffix(".json").split(".")  # SHARD or SHARD.GENERATION
+            shard = int(numbers[0])
+            generation = int(numbers[1]) if len(numbers) > 1 else 0
+            newest[shard] = max(newest.get(shard, 0), generation)
         return newest
-
-    def taken_shards(self, launch: str, group: int) -> set[int]:
-        """Return the shards of a group that are leased within a launch, quarantined or done."""
-        leased = set(map(number_of, self._layout.paths(f"leases/{launch}", group)))
-        return leased | self.settled_shards(group)
-
-    def settled_shards(self, group: int) -> set[int]:
-        """Return the shards of a group that are quarantined or done."""
-        paths = self._layout.paths("quarantine", group)
-        return {*map(number_of, paths), *self._commits.indices_of(group)}
 
     def holder(self, launch: str, shard: int, generation: int) -> dict[str, Any]:
         """Holder of a lease."""
@@ -310,13 +282,32 @@ class JobFolder(JobRecords):
         """Time of a lease by the store's clock; None if unknown."""
         return storage.written_at(self._lease_url(launch, shard, generation))
 
-    def _lease_url(self, launch: str, shard: int, generation: int) -> str:
-        suffix = f".{generation}" if generation else ""
-        return self.at(self._layout.path(f"leases/{launch}", f"{shard:05d}{suffix}.json"))
+    def taken_shards(self, launch: str, group: int) -> set[int]:
+        """Return the shards of a group that are leased within a launch, quarantined or done."""
+        leased = set(map(number_of, self._layout.paths(f"leases/{launch}", group)))
+        return leased | self.settled_shards(group)
 
-    def is_settled(self, shard: int) -> bool:
-        """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
-        return self.is_done(shard) or storage.exists(self._quarantine_url(shard)) or self.is_cancelled()
+    # 4. Commits
+
+    def commit(self, record: Mapping[str, Any]) -> bool:
+        """Publish a commit record; False if another attempt was first."""
+        return self._commits.publish(record)
+
+    def committed(self, shard: int) -> dict[str, Any]:
+        """Commit record of a shard that is done; raises as ``Commits.read``."""
+        return self._commits.read(shard)
+
+    def commits(self) -> Iterator[dict[str, Any]]:
+        """Commit records in order of shards."""
+        return iter(self._commits)
+
+    def done(self) -> set[int]:
+        """Indices of the shards that are done."""
+        return self._commits.indices()
+
+    def done_url(self, shard: int) -> str:
+        """URL of a shard's commit record."""
+        return self._commits.url_of(shard)
 
     def is_done(self, shard: int) -> bool:
         """Whether a shard has a commit record."""
@@ -324,87 +315,24 @@ class JobFolder(JobRecords):
 
     def seems_done(self, shard: int) -> bool:
         """Check cheaply for a shard's commit record on a file system. On NFS the answer may be stale."""
-        urls = self._commits.url_of(shard), self._commits.segment_url(shard)
-        return any(os.path.exists(storage.local_path(url)) for url in urls)
+        single_url = self._commits.url_of(shard)
+        folded_url = self._commits.segment_url(shard)
+        return any(os.path.exists(storage.local_path(url)) for url in (single_url, folded_url))
 
-    def commit(self, record: Mapping[str, Any]) -> bool:
-        """Publish a commit record; False if another attempt was first."""
-        return self._commits.publish(record)
+    def is_settled(self, shard: int) -> bool:
+        """Whether a shard needs no more work: it is done or quarantined, or the job is cancelled."""
+        return self.is_done(shard) or storage.exists(self._quarantine_url(shard)) or self.is_cancelled()
 
-    def done_url(self, shard: int) -> str:
-        """URL of a shard's commit record."""
-        return self._commits.url_of(shard)
-
-    def committed(self, shard: int) -> dict[str, Any]:
-        """Commit record of a shard that is done; raises as ``Commits.read``."""
-        return self._commits.read(shard)
-
-    def done(self) -> set[int]:
-        """Indices of the shards that are done."""
-        return self._commits.indices()
-
-    def commits(self) -> Iterator[dict[str, Any]]:
-        """Commit records in order of shards."""
-        return iter(self._commits)
+    def settled_shards(self, group: int) -> set[int]:
+        """Return the shards of a group that are quarantined or done."""
+        paths = self._layout.paths("quarantine", group)
+        return {*map(number_of, paths), *self._commits.indices_of(group)}
 
     def fold_commits(self) -> int:
-        """Fold the records of every full thousand of shards into one file; returns how many thousands."""
+        """Fold the commit records of every group that is done, and return the number of such groups."""
         return self._commits.fold()
 
-    # withdrawal
-
-    def withdraw(self, name: str) -> None:
-        """Invalidate a record by moving it to ``withdrawn/``; a crash may leave it in both places."""
-        for cached in ("_plan_header", "referable"):
-            self.__dict__.pop(cached, None)
-        if name == MANIFEST_JSON:
-            hide_latest(self.url)
-        if storage.exists(self.at(name)):
-            if name == MANIFEST_JSON:
-                end_restoring(self.url)
-                # A late attempt may have published a step whose rows were removed with the others.
-                self._remove_stage_files("done", "claims")
-            storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
-            storage.remove(self.at(name))
-
-    def withdraw_commit(self, shard: int) -> None:
-        """Mark a shard as not done: withdraw its commit record and remove its leases."""
-        self._commits.unfold(shard)
-        self.withdraw(self.done_url(shard).removeprefix(self.url + "/"))
-        remove_leases(self._layout, shard // PER_GROUP, {shard})
-
-    def drop_commits(self, shards: Set[int]) -> None:
-        """Mark shards as not done without keeping their records, which may be a hundred thousand."""
-        self._commits.remove(shards)
-
-    # the manifest
-
-    def manifest(self) -> dict[str, Any] | None:
-        """The published manifest; None while the job is not complete."""
-        return self._read_optional(MANIFEST_JSON)
-
-    def finish(self, launch: str) -> bool:
-        """Publish the manifest if every shard is done; True if they are.
-
-        Only one task of a launch does it, since they finish together and merging many records is expensive.
-        If that task dies, the driver or the first reader of the manifest does it.
-        """
-        num_shards = self.num_shards()
-        if num_shards is None or not self._commits.has_all(num_shards):
-            return False
-        claim = storage.dump_json({"launch": launch})
-        if storage.publish_once(self.at("submissions", launch, "finished.json"), claim, durable=False):
-            self.publish_manifest()
-            self.folding.after_job(num_shards, has_ended=False)
-        return True
-
-    def tidy(self) -> None:
-        """Remove and fold the leftover files of a complete job. Call it only after all tasks have ended."""
-        if not self._is_tidy:  # the driver asks at every poll
-            self._is_tidy = True
-            self._remove_stages()
-            release_ready(self.url)
-            self.folding.after_job(self.num_shards() or 0, has_ended=True)
+    # 5. The manifest
 
     def publish_manifest(self) -> bool:
         """Publish the manifest if every shard is done; True if it exists afterwards."""
@@ -417,16 +345,50 @@ class JobFolder(JobRecords):
         manifest = merge_commits(self.record, self.commits())
         if manifest["num_shards"] < num_shards:  # records were withdrawn or folded meanwhile
             return False
-        if storage.publish_once(self.at(MANIFEST_JSON), storage.dump_json(manifest, indent=1)):
-            release_ready(self.url)
-            show_latest(self.url)
-            self._remove_stages()
+        is_first = storage.publish_once(self.at(MANIFEST_JSON), storage.dump_json(manifest, indent=1))
+        if is_first:
+            release_ready(self.url)  # deletes the ports that the run no longer needs
+            show_latest(self.url)  # links the outputs into the run's latest/
+            self._remove_scratch_files()
         return True
 
-    def _remove_stages(self) -> None:
-        """Free the scratch space of a divided job. The records go first, since a repair would trust them."""
+    def finish(self, launch: str) -> bool:
+        """Call ``publish_manifest`` for a task that is about to exit; return whether all shards are done.
+
+        Only one task of a launch does it, since they finish together and merging many records is expensive.
+        If that task dies, the driver or the first reader of the manifest does it.
+        """
+        num_shards = self.num_shards()
+        if num_shards is None or not self._commits.has_all(num_shards):
+            return False
+        claim = storage.dump_json({"launch": launch})
+        is_first = storage.publish_once(self.at("submissions", launch, "finished.json"), claim, durable=False)
+        if is_first:
+            self.publish_manifest()
+            self.folding.after_job(num_shards, has_ended=False)
+        return True
+
+    def manifest(self) -> dict[str, Any] | None:
+        """The published manifest; None while the job is not complete."""
+        return self._read_optional(MANIFEST_JSON)
+
+    def tidy(self) -> None:
+        """Remove and fold the leftover files of a complete job. Call it only after all tasks have ended."""
+        if not self._is_tidy:  # the driver asks at every poll
+            self._is_tidy = True
+            self._remove_scratch_files()
+            release_ready(self.url)
+            self.folding.after_job(self.num_shards() or 0, has_ended=True)
+
+    def _remove_scratch_files(self) -> None:
+        """Clean up after a job that works in stages, between which its shards exchange scratch files."""
         has_stages = self.job.kind.division or self.job.kind.is_built_in_for("examples")
-        if has_stages and ((self.num_shards() or 0) > 1 or self.job.config.get("source_weights")):
+        if not has_stages:
+            return
+        # A single shard needs no scratch files, unless it mixes weighted sources.
+        num_shards = self.num_shards() or 0
+        if num_shards > 1 or self.job.config.get("source_weights"):
+            # "done" goes first, so that a crash leaves no stage marked as done without its rows.
             self._remove_stage_files("done", "rows", "claims")
             Remover(self.url).remove_tree(STAGES_FOLDER)
 
@@ -435,6 +397,58 @@ class JobFolder(JobRecords):
             for stage in storage.list_names(self.at(STAGES_FOLDER, kind)):
                 Remover(self.url).remove_tree(f"{STAGES_FOLDER}/{kind}/{stage}")
 
+    # Withdrawal, when inputs have changed or outputs are damaged
+
+    def withdraw(self, name: str) -> None:
+        """Invalidate a record by moving it to ``withdrawn/``; a crash may leave it in both places."""
+        self._cached_plan_header = None
+        self._clear_cached("referable")
+        if name == MANIFEST_JSON:
+            hide_latest(self.url)  # removes the job's links from the run's latest/
+        if not storage.exists(self.at(name)):
+            return
+        if name == MANIFEST_JSON:
+            # The job will run again, and must not trust leftovers: the commit records that a restore has
+            # kept, and the records of stages whose scratch files are gone.
+            end_restoring(self.url)
+            self._remove_stage_files("done", "claims")
+        storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
+        storage.remove(self.at(name))
+
+    def withdraw_commit(self, shard: int) -> None:
+        """Mark a shard as not done: withdraw its commit record and remove its leases."""
+        self._commits.unfold(shard)
+        self.withdraw(self.done_url(shard).removeprefix(self.url + "/"))
+        remove_leases(self._layout, shard // PER_GROUP, {shard})
+
+    def drop_commits(self, shards: Set[int]) -> None:
+        """Mark shards as not done without keeping their records, which may be a hundred thousand."""
+        self._commits.remove(shards)
+
+    def _withdraw_stale_work(self, digest: str, input_urls: Set[str]) -> None:
+        """If a new plan replaces a withdrawn one, withdraw the work that was done on other inputs.
+
+        Another worker may be ahead of this one, and its work under the new plan must stay.
+        """
+        old_plan = self.at("withdrawn", "plan.jsonl")
+        if not storage.exists(old_plan):
+            return
+        try:
+            have_inputs_changed = load_header(old_plan).get("inputs") != digest
+        except StorageError:  # the old plan is damaged
+            have_inputs_changed = True
+        if have_inputs_changed:
+            for file in storage.list_files(self.at("progress")):  # saved progress, such as checkpoints
+                if not self.has_plan():  # once the new plan exists, the file may be new too
+                    withdraw_progress(self.url, file.url, f"withdrawn/progress-before-{digest[:10]}")
+        for commit in list(self.commits()):
+            # An output may be a reference to an input file, which must then still be an input.
+            paths = [output["path"] for output in commit["outputs"]]
+            references = {self.at(path) for path in paths if is_reference(path)}
+            is_outdated = have_inputs_changed and commit.get("inputs") != digest
+            if is_outdated or not references.issubset(input_urls):
+                self.withdraw_commit(commit["shard"])
+
 
 def open_job_folder(task: Task) -> JobFolder:
     """Return the folder of a task's job; in a worker, with the record and the plan that it has read."""
@@ -442,7 +456,9 @@ def open_job_folder(task: Task) -> JobFolder:
 
 
 def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]:
-    """Files of an input, in order of logical names; as the run at ``run_url`` has pinned them, if it has.
+    """List the files of an input, in order of their logical names.
+
+    If the run at ``run_url`` has recorded a listing of the paths, that listing is used.
 
     Raises:
         InputError: a recipe input is missing, or the parent is not complete.
@@ -474,3 +490,8 @@ def _parent_files(source: Source) -> list[InputFile]:
             fix="tokenmill resume",
         )
     return files_of_port(manifest, source.port, parent.at)
+
+
+def _find_extension(path: str) -> str:
+    file_name = path.rpartition("/")[2]
+    return "." + file_name.partition(".")[2]

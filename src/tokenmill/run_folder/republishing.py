@@ -91,5 +91,5 @@ def _discard_work(folder: JobFolder, state: dict[str, list[str]]) -> None:
     folder.drop_commits(folder.done())
     for port in released_ports(folder.url):
         storage.remove(mark_url(folder.url, port))
-    folder.release()
+    folder.clear_quarantine()
     folder.withdraw("plan.jsonl")

@@ -177,7 +177,7 @@ def test_a_server_that_computes_another_model_ends_the_training(train, small):
 @pytest.mark.parametrize(("command", "is_retried"), [("vllm", False), ("/opt/vllm/bin/vllm", True)])
 def test_a_failed_trainer_is_tried_again_with_other_servers(command, is_retried, tmp_path, monkeypatch):
     released = []
-    monkeypatch.setattr(JobFolder, "release", lambda folder: released.append(folder.job.name))
+    monkeypatch.setattr(JobFolder, "clear_quarantine", lambda folder: released.append(folder.job.name))
     for each in ("vllm", command):
         settings = ["jobs.policy.config.rollouts.sampler=vllm", f"jobs.rollouts.config.vllm.command={each}"]
         recipe = recipes.load_recipe("verifiable-rewards", settings, need_inputs=False)

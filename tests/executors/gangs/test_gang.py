@@ -17,7 +17,7 @@ from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.errors import JobError
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.executors.gang_rank import close_predecessors
+from tokenmill.executors.gang_rank import record_lost_attempts
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
@@ -202,7 +202,7 @@ def test_attempts_that_the_scheduler_killed_are_reported_as_lost(tmp_path: Path)
             "started": 0.0,
         }
         folder.write_attempt(record | {"outcome": "running"})
-    close_predecessors(folder, places[1])
+    record_lost_attempts(folder, places[1])
     found = {record["attempt"]: (record["outcome"], record.get("class")) for record in folder.attempts()}
     assert found == {
         "0a-s0r0": ("lost", "lost"),

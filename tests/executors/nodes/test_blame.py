@@ -92,7 +92,7 @@ def fail(folder, outcome, host, progress=()):
 def test_a_node_is_suspected_for_the_whole_run(folder):
     assert not fail(folder, BUG, "b")
     assert excluded_nodes(folder.run_url) == []
-    folder.release()  # as resume does
+    folder.clear_quarantine()  # as resume does
     assert not fail(folder, KILLED, "b", progress=["step-000100"])
     assert excluded_nodes(folder.run_url) == ["b"]
 

@@ -155,7 +155,7 @@ def test_a_record_that_is_written_again_replaces_the_folded_one(tmp_path: Path) 
     folder = by_hand(tmp_path)
     for _ in range(2):
         folder.folding.fold(3000, is_complete=False, has_ended=False)
-        folder.release()
+        folder.clear_quarantine()
         assert sorted(record["outcome"] for record in folder.attempts("02005.")) == ["done", "forgiven"]
 
 
@@ -171,7 +171,7 @@ def test_a_damaged_archive_is_named(tmp_path: Path) -> None:
 def test_a_shard_lists_only_its_thousand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, listed, list_names = by_hand(tmp_path), [], storage.list_names
     monkeypatch.setattr(storage, "list_names", lambda url: listed.append(url) or list_names(url))
-    assert folder.last_class(2007) == folder.quarantine_reason(2007) == ""
+    assert folder.last_failure_class(2007) == folder.quarantine_reason(2007) == ""
     assert folder.taken_shards("aaaa", 2) == {2005, 2006}
     assert all(url.endswith("/00002") for url in listed)
 

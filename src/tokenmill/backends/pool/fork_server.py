@@ -30,6 +30,7 @@ from tokenmill.backends.pool.preload import (
 from tokenmill.base import system
 from tokenmill.base.environment import set_defaults, variables
 from tokenmill.errors import TokenmillError
+from tokenmill.executors import worker  # noqa: F401 (every fork needs it, so the server imports it at once)
 from tokenmill.executors.main_module import names_in_main, start_process
 from tokenmill.executors.task_process import load_secrets
 from tokenmill.native.folders import use_node_caches

@@ -65,9 +65,10 @@ class _PoolTask(ShardWorker):
         self._link = member.link
 
     def run(self) -> None:
-        if self._work_through(lambda: self._ask(Order.WANTS_SHARD)):
+        self._work_through(lambda: self._ask(Order.WANTS_SHARD))
+        if self._may_stand_by():
             while self._may_begin() and (shard := self._ask(Order.STANDS_BY)):
-                self._try_once(shard, self._link.num_alive)
+                self._process_takeover(shard, self._link.num_alive)
 
     def _ask(self, question: Order) -> Shard | None:
         """Wait for the agent's answer; None if it has no shard, or if the time is over."""
@@ -86,9 +87,9 @@ class _PoolTask(ShardWorker):
             self._attempted.add(link.order)
         return self._member.plan[int(link.order)]
 
-    def _try(self, shard: Shard, *, num_alive: int = 0) -> str:
+    def _process(self, shard: Shard, *, num_alive: int = 0) -> str:
         self._link.shard_began_at = time.monotonic()
         self._link.shard = shard.index
-        outcome = super()._try(shard, num_alive=num_alive)
+        outcome = super()._process(shard, num_alive=num_alive)
         self._link.shard = -1
         return outcome

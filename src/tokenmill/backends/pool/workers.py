@@ -329,7 +329,7 @@ class WorkerPool:
             self._state.wake_agent()
 
         num_tasks = self._first.num_tasks
-        if dead.task // num_tasks >= MAX_REPLACEMENTS or not self._stop.leaves(0.0):
+        if dead.task // num_tasks >= MAX_REPLACEMENTS or not self._stop.has_time_for(0.0):
             _log.warning("task %d is not replaced", dead.task)
             record()
             self._exit_codes.add(worker.EXIT_FAILED)

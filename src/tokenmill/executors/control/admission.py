@@ -48,7 +48,7 @@ class LaunchAdmission:
                 return launch
             self.obstacles.note_submission(launch)
         except SubmissionError as error:
-            self.obstacles.tolerates(self.progress[job.name], launch, error)
+            self.obstacles.handle_refusal(self.progress[job.name], launch, error)
         return None
 
     def poll(self, live: set[str]) -> None:

@@ -1,23 +1,22 @@
-"""The driver: one rule, applied to every job at every tick until nothing is left to do.
+"""The driver: the process that polls the jobs of a run and launches those that can start.
 
-    a job with a manifest          is complete
-    a job with a live launch       is left alone
-    a job with quarantined shards  has failed, and its children wait
-    any other job                  is launched, if its parents are complete or can be waited for
+A tick is one poll of the executor and the job folders. At every tick the driver applies one rule to each job:
+
+    a job with a manifest          is complete; the manifest lists the outputs of all its shards
+    a job with a live launch       is left alone; live means queued or running
+    a job with quarantined shards  has failed, and its children wait; such shards have used up their retries
+    any other job                  is launched, if its parents are complete or it can be queued behind them
 
 Resuming applies the same rule to the existing run folder. With an executor that queues, children are
-submitted at once and wait at the scheduler for all arrays of their parents; if the driver dies, the queue
-continues without it, since workers make plans and manifests themselves. Such a child is as wide as its
-parents' workloads suggest; if its plan turns out to need more, it is submitted again.
+submitted at once and wait for their parents at the scheduler. The queue then continues even if the driver
+dies, because workers make the job's plan, which is its list of shards, and its manifest themselves.
 
-A tick is one poll of the executor and the job folders. A ``Node`` is a job in the recipe's graph, with its
-folder. A controller is a driver that runs as a job of the cluster, and a gate is a controller that only
-submits and exits (``backends.controllers``). A successor is a driver that takes over from another driver.
+A run can pass from one driver to the next. A successor is a driver that continues a run without the user,
+usually as a job of the cluster. A gate is a successor that only submits what it can, and exits.
+
+A ``Node`` is a job in the recipe's graph, with its folder and its parents. Machines are called hosts here.
 """
 
-import functools
-import itertools
-import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
@@ -29,6 +28,7 @@ from tokenmill.executors.control.changed_requests import withdraw_changed_reques
 from tokenmill.executors.control.code_updates import prepare_code
 from tokenmill.executors.control.driver_lock import DriverLock, lock_run
 from tokenmill.executors.control.job_progress import JobProgress, relaunch_pause_seconds
+from tokenmill.executors.control.launch_watch import LaunchWatch
 from tokenmill.executors.control.obstacles import ObstacleWatch
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.control.partners import MachineRoom
@@ -36,11 +36,8 @@ from tokenmill.executors.control.polling import DriverScope, RunObserver, poll_u
 from tokenmill.executors.control.postmortem import (
     MAX_IDLE_LAUNCHES,
     acquit_idle_launches,
-    blame_idle_launch,
-    classify_losses,
     failure_of,
     hosts_to_avoid,
-    is_classified,
     losses,
     next_resources,
     next_step,
@@ -49,33 +46,23 @@ from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.sharing import SharedLaunches, is_occupied
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.demands import OpenJob
-from tokenmill.executors.launch import (
-    STOPPED_MARK,
-    Executor,
-    Launch,
-    check_recorded,
-    launches_of,
-    new_token,
-)
+from tokenmill.executors.launch import STOPPED_MARK, Executor, Launch, check_recorded, launches_of, new_token
 from tokenmill.executors.planning.forecast import Forecast, JobSize
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.run_state import JobStatus, job_status
-from tokenmill.executors.waiting.losses import report_loss
 from tokenmill.run_folder.changes import renew_plan
 from tokenmill.run_folder.files.latest import refresh_latest, show_latest
 from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
-from tokenmill.run_folder.jobs.job import Recipe, Resources
-from tokenmill.run_folder.leases import LaunchMonitor
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs
 from tokenmill.run_folder.removals import list_input_urls, refuse_unfinished
-from tokenmill.run_folder.task.clock import AwakeClock
 
 __all__ = ["Driver", "run_recipe"]
 
-_log = logging.getLogger("tokenmill.driver")
-_EXCLUSION_POLLS = 10
 _FOLD_SECONDS = 30.0
+"""Interval at which small commit records are folded, that is packed into one file."""
 _LEFTOVER_SECONDS = 5.0
+"""Time that tasks get to exit by themselves at the end of a run."""
 
 
 def run_recipe(
@@ -94,12 +81,12 @@ def run_recipe(
         recipe: the graph of jobs.
         run_url: folder of the run.
         executor: starts tasks.
-        retry_failed: release shards from quarantine first.
-        on_change: called with the state of all jobs after every tick, less often for a large job, and from
-            another thread while the executor ``local`` works on a job.
+        retry_failed: take the shards out of quarantine first, as ``tokenmill resume`` does.
+        on_change: called with the state of all jobs after a tick, and possibly from another thread. A caller
+            that shares the run with other callers passes a ``RunObserver``, whose scope says what is its own.
         detach: submit what can be queued and return; only for executors that queue.
-        relay: given if this driver is a successor, which keeps the run's cancellations and frozen code. Once
-            ``relay()`` is true, the driver returns and leaves queued jobs in place.
+        relay: only a successor passes this function, which returns True when it is time to hand over to
+            the next successor. A successor keeps the run's cancellations and its snapshot of the code.
 
     Raises:
         JobError: a job failed.
@@ -114,7 +101,7 @@ def run_recipe(
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
     scope = on_change.scope if isinstance(on_change, RunObserver) else DriverScope()
-    kept = scope.kept_jobs
+    kept = scope.kept_jobs  # jobs of other callers, which stay in the run but are not polled
     is_successor = relay is not None
     with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
         # 1. No job may read or write a corpus from which `tokenmill remove` is still removing documents.
@@ -128,42 +115,24 @@ def run_recipe(
         # 4. Choose the code that tasks will import, and note it in the run that step 3 has recorded.
         prepare_code(run_url, nodes, executor, is_successor=is_successor, kept=kept.values())
         # 5. Point the links in latest/ at the complete jobs. Step 3 may have given a job another folder.
-        complete = refresh_latest(run_url, kept)
-        failed_before = [] if relay else [name for name, node in nodes.items() if node.folder.quarantined()]
+        linked = refresh_latest(run_url, kept)
+        # 6. Tick until the run is over or this driver may leave.
+        failed_before = [] if is_successor else _list_quarantined_jobs(nodes)
         driver = Driver(nodes, executor, lock)
         driver.is_gate = detach and is_successor
 
         def should_leave() -> bool:
-            is_served = (detach and driver.may_detach(scope)) or driver.has_served(scope)
-            return is_served or (relay is not None and relay())
+            if detach and driver.may_detach(scope):
+                return True
+            if driver.is_scope_finished(scope):
+                return True
+            return relay is not None and relay()
 
         poll_until_done(driver, run_url, on_change, should_leave)
-        for name in nodes.keys() - complete:  # attempts that have just ended may have left files
+        for name in nodes.keys() - linked:  # update latest/ for the jobs that step 5 left out
             show_latest(nodes[name].folder.url)
-    excused = excused_jobs(run_url)
-    failures = driver.failures(excused)
-    # Raise the scheduler's own error if refusals are the only failures. A controller that leaves work in the
-    # queue does not raise it, because it must still submit its successor, which retries the job.
-    if (refusals := driver.refusals()) and len(refusals) == len(failures):
-        if relay is None or not driver.is_queued:
-            raise refusals[0]
-    elif not (detach and driver.is_queued) and failures:
-        folders = {name: node.folder for name, node in nodes.items() if name not in excused}
-        raise JobError(
-            "the run is not complete",
-            where=run_url,
-            got="\n".join(failures).replace("\n", "\n       "),
-            fix=next_step(folders, refusals, failed_before, run_url),
-        )
+    _raise_failures(driver, run_url, failed_before, detach=detach, is_successor=is_successor)
     return driver.statuses()
-
-
-def _check_detach(executor: Executor, *, detach: bool) -> None:
-    if detach and not executor.queues:
-        raise ConfigError(
-            "only the slurm executor, or another that queues, can be left alone",
-            got=f"--detach with {executor.name}",
-        )
 
 
 class Driver:
@@ -172,13 +141,13 @@ class Driver:
     Args:
         nodes: jobs in order of the graph.
         executor: starts tasks.
-        reign: this driver's lock on the run.
+        reign: the lock that makes this the only driver of the run.
         clock: monotonic seconds; a simulation passes its own.
         size_of: job name -> its expected size; a simulation passes its own.
 
     Attributes:
-        launch_seconds: time in launches since the last pause; includes the work of a blocking executor.
-        is_queued: whether, after a tick, there is work left and all that fits is running or queued.
+        launch_seconds: time that the last tick spent on launching, which does not count as polling.
+        is_queued: whether work is left, and every job that the queue can take now is queued or running.
         is_gate: whether this driver is a gate, which leaves a temporarily refused job to the next gate.
     """
 
@@ -190,37 +159,34 @@ class Driver:
         clock: Callable[[], float] = time.monotonic,
         size_of: Callable[[str], JobSize] | None = None,
     ) -> None:
-        self._size_of = size_of or Forecast(nodes).size
-        self._sizer = LaunchSizer(nodes, executor, self._size_of)
         self.nodes = nodes
         self.executor = executor
-        self._adapter = ExecutorAdapter(executor)
-        self._scheduler = self._adapter.scheduler
-        self._chooser = self._adapter.node_chooser
-        self._polls = itertools.count(1)
-        self._excluded: tuple[str, ...] = ()
-        """The excluded nodes that the queued jobs know of."""
+        self.launch_seconds = 0.0
+        self.is_queued = False
+        self.is_gate = False
         self._lock = reign or DriverLock()
+        self._clock = clock
+        self._size_of = size_of or Forecast(nodes).size
+        self._sizer = LaunchSizer(nodes, executor, self._size_of)  # chooses tasks, time and memory
+        self._adapter = ExecutorAdapter(executor)  # the executor's optional methods
+
+        # The state between ticks, by job name. A new driver rebuilds it from the run folder.
         self._progress = {
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
-        self._shared = SharedLaunches(nodes, self._adapter, self._progress)
-        self._room = MachineRoom(nodes, executor, self._progress, self._is_open)
-        self._uncancelled: dict[str, Launch] = {}
         self._complete: dict[str, JobStatus] = {}
-        self._scheduler_outage = SchedulerOutage(self._lock.run_url, clock)
-        self._obstacles = ObstacleWatch(self._adapter, clock)
-        self._admission = LaunchAdmission(
-            self._adapter, self._progress, self._room, self._shared, self._sizer, self._obstacles
+        self._busy = list(nodes)  # jobs for which there is more to do
+
+        # Each helper takes one concern off the rule.
+        self._shared = SharedLaunches(nodes, self._adapter, self._progress)  # jobs that share an allocation
+        self._capacity = MachineRoom(nodes, executor, self._progress, self._can_still_run)  # free slots, GPUs
+        self._outage = SchedulerOutage(self._lock.run_url, clock)  # a scheduler that does not answer
+        self._obstacles = ObstacleWatch(self._adapter, clock)  # refused or stuck launches
+        self._watch = LaunchWatch(self._adapter, self._sizer, self._obstacles, clock)  # dead launches
+        self._admission = LaunchAdmission(  # whether a launch may start now
+            self._adapter, self._progress, self._capacity, self._shared, self._sizer, self._obstacles
         )
-        self.is_queued = False
-        self._busy = list(nodes)
-        self.is_gate = False
-        self.launch_seconds = 0.0
-        self._clock = clock
-        # A driver inside an allocation is suspended together with its tasks.
-        self._monitor = LaunchMonitor(AwakeClock(clock) if self._adapter.is_inside_allocation else clock)
-        self._folded = self._clock()
+        self._folded_at = self._clock()
 
     def tick(self) -> bool:
         """Apply the rule once to every job; False when nothing is left to do.
@@ -228,135 +194,213 @@ class Driver:
         Raises:
             IdentityError: another driver has taken over.
         """
-        if self.executor.queues:  # a controller that was replaced must end, though it has nothing to launch
+        if self.executor.queues:  # a driver that was replaced must end, even if it has nothing to launch
             self._lock.check()
-        asked_at = self._clock()
+        polled_at = self._clock()
         live = self.executor.live(self._launches())
         if live is None:  # nothing is known, so nothing is decided
-            self._scheduler_outage.note_silence(asked_at)
+            self._outage.note_silence(polled_at)
             return True
-        self._scheduler_outage.end()
-        if again := list(self._uncancelled.values()):
-            self._uncancelled.clear()
-            self._cancel(again)
+        self._outage.end()
+        self._watch.retry_cancellations()
         self._shared.begin_tick(live)
-        self._update_exclusions(live)
+        self._watch.update_exclusions(_select_live(self._launches(), live))  # keeps them off faulty hosts
+
         # Parents come first and new launches join `live`, so a child can be queued in its parent's tick.
-        busy = [name for name in self.nodes if self._advance(name, live)]
+        busy = []
+        for name in self.nodes:
+            has_more_to_do = self._advance(name, live)
+            if has_more_to_do:
+                busy.append(name)
         self._busy = busy
+
         self._admission.poll(live)
         self.is_queued = self._admission.is_queued(busy, live)
-        self.is_queued |= self.is_gate and any(map(self._obstacles.is_refused, busy))
-        return bool(busy or self._uncancelled)
+        if self.is_gate and any(self._obstacles.is_refused(name) for name in busy):
+            self.is_queued = True  # the next gate retries the refused job
+        return bool(busy or self._watch.uncancelled)
 
-    def may_detach(self, scope: DriverScope) -> bool:
-        """Return whether all that fits is queued, or the run has other jobs and a gate submits the rest."""
-        policy = self._adapter.limit_policy
-        return self.is_queued or bool(scope.kept_jobs and policy and policy.leaves_rest_to_gate)
+    def _advance(self, name: str, live: set[str]) -> bool:
+        """Apply the rule to one job; True if there is more to do. ``live`` has the live launches' tokens."""
+        node = self.nodes[name]
+        progress = self._progress[name]
+        launches = _select_live(progress.launches, live)
+        # A shared allocation is never cancelled for one job, since the other jobs need it.
+        unshared = [launch for launch in launches if not launch.allocation]
 
-    def has_served(self, scope: DriverScope) -> bool:
-        """Return whether this caller's shards have ended, and only other callers' queued work is left."""
-        if not (scope.partial_jobs and self.is_queued and scope.partial_jobs.keys() >= set(self._busy)):
+        # 1. The job is complete. Tasks that still run can only be duplicating work.
+        self._update_completion(name)
+        if name in self._complete:
+            self._watch.stop_surplus(progress, unshared)
+            if not launches:
+                node.folder.tidy()
             return False
-        for name in self._busy:
-            folder = self.nodes[name].folder
-            if scope.partial_jobs[name] - folder.done() - folder.quarantined().keys():
+
+        # 2. The job cannot run: it waits for its parents, was cancelled, or needs a job that has failed.
+        if not progress.launches and not self._parents_allow(node, live):
+            return False
+        if node.folder.is_cancelled() or any(map(self._has_failed, self._shared.list_needed(name))):
+            self._watch.cancel(unshared)
+            return False
+
+        # 3. The job has a live launch, or one that ended so recently that its last records may be missing.
+        alive = self._supervise(node, progress, launches)
+        if alive:
+            return True
+        has_settled = self._watch.track_ended(progress, live)
+        if not has_settled:
+            return True
+
+        # 4. Nothing runs. The causes of earlier failures decide on quarantine and on the next resources.
+        self._watch.record_losses(node, progress, live)
+        return self._launch_if_due(node, progress, live)
+
+    def _update_completion(self, name: str) -> None:
+        """If all shards of a job are done, publish its manifest and note the job as complete."""
+        if name in self._complete:
+            return
+        folder = self.nodes[name].folder
+        if self._clock() > self._folded_at + _FOLD_SECONDS:
+            self._folded_at = self._clock()
+            folder.fold_commits()
+        has_manifest = folder.publish_manifest()
+        if has_manifest:
+            self._complete[name] = job_status(folder)
+
+    def _supervise(self, node: Node, progress: JobProgress, launches: Sequence[Launch]) -> list[Launch]:
+        """Cancel the launches that are dead, stuck or too small. Return those that were not dead."""
+        alive = []
+        for launch in launches:
+            is_alive = self._watch.check_heartbeats(progress, launch)
+            if is_alive:
+                alive.append(launch)
+        for launch in self._shared.take_unchecked(alive):
+            self._obstacles.check(progress, launch)
+            # A launch that was queued behind its parents was sized from a forecast of their outputs.
+            if self._are_parents_complete(node):
+                self._watch.cancel_if_too_small(node, progress, launch)
+        return alive
+
+    def _launch_if_due(self, node: Node, progress: JobProgress, live: set[str]) -> bool:
+        """Launch a job that has no live launch, now or at a later tick; False if it gets no launch."""
+        if not self._should_launch(node, progress) or not self._parents_allow(node, live):
+            return False
+        if not self._capacity.has_slot(node.job.name, live) or self._clock() < progress.not_before:
+            return True
+        return self._launch(node, live)
+
+    def _should_launch(self, node: Node, progress: JobProgress) -> bool:
+        """Return whether another launch could get more of a job's shards done."""
+        folder = node.folder
+        if progress.is_given_up:
+            return False
+        if not folder.quarantined():
+            return True
+        if not progress.launches or not self._list_remaining_shards(node):
+            return False
+        # The job has failed, but its other shards are worth finishing if the last launch was interrupted or
+        # made progress. If that launch only quarantined shards, the next one would do the same.
+        last = progress.launches[-1].token
+        if losses(folder, last) > 0:  # attempts that died with their task
+            return True
+        num_done = len(folder.done())
+        num_done_before: int = folder.intent(last)["done"]
+        return num_done > num_done_before
+
+    def _launch(self, node: Node, live: set[str]) -> bool:
+        """Launch a job, unless its shards turn out to be done; False if the job is given up."""
+        name = node.job.name
+        progress = self._progress[name]
+        if self._are_parents_complete(node):
+            renew_plan(node.folder)  # drops a plan whose inputs have changed
+            node.folder.ensure_plan()
+            self._update_completion(name)
+            if name in self._complete:
+                return True
+
+        # An idle launch ended before any task began a shard, for which its hosts were excluded. After
+        # several in a row the job itself is at fault, so the hosts are allowed again.
+        num_idle = node.folder.num_idle_launches()
+        if num_idle >= MAX_IDLE_LAUNCHES:
+            progress.idle_nodes = acquit_idle_launches(node.folder)
+            progress.give_up()
+            return False
+
+        self._lock.check()
+        wanted = self._build_launch(node, live)
+        began = time.monotonic()
+        launch = self._admission.admit(wanted, live, lambda: self._prepare_sharing(live))
+        if launch is None:  # the job has to wait, has joined a shared allocation, or was given up
+            return not progress.is_given_up
+        try:
+            self.executor.launch(launch)
+        except SubmissionError as error:
+            return self._obstacles.handle_refusal(progress, launch, error)
+        check_recorded(launch, self.executor)
+        self._obstacles.note_submission(launch)
+        self.launch_seconds += time.monotonic() - began
+        live.add(launch.token)
+        progress.launches.append(launch)
+        progress.not_before = self._clock() + relaunch_pause_seconds(num_idle, self.executor.poll_seconds)
+        return True
+
+    def _build_launch(self, node: Node, live: set[str]) -> Launch:
+        """Build a job's next launch. A relaunch may get more memory or time, and avoids faulty hosts."""
+        name = node.job.name
+        after = []
+        for parent in node.parents:
+            if parent not in self._complete:  # a complete parent may still have surplus tasks in the queue
+                after += _select_live(self._progress[parent].launches, live)
+        self._sizer.place(name)  # records the time and memory that the job's size needs
+        token = new_token()
+        num_tasks = self._sizer.num_tasks(name)
+        resources = None
+        if self._progress[name].launches:
+            remaining = self._list_remaining_shards(node)
+            resources = next_resources(node.folder, remaining, self._watch.cap_resources(node))
+        return Launch(
+            token=token,
+            folder=node.folder,
+            num_tasks=num_tasks,
+            after=tuple(after),
+            resources=resources,
+            exclude=hosts_to_avoid(node.folder) if self._adapter.node_chooser else (),
+            epoch=self._lock.epoch,
+        )
+
+    def _prepare_sharing(self, live: set[str]) -> dict[str, OpenJob]:
+        """Return the incomplete jobs, with a launch for each one that could join a shared allocation now."""
+        for name in self.nodes:
+            self._update_completion(name)
+        jobs = {name: OpenJob(node) for name, node in self.nodes.items() if name not in self._complete}
+        for name in jobs:
+            node = self.nodes[name]
+            progress = self._progress[name]
+            if is_occupied(progress, live):  # it has a launch already
+                continue
+            self._watch.record_losses(node, progress, live)
+            if not self._has_failed(name) and node.folder.num_idle_launches() < MAX_IDLE_LAUNCHES:
+                jobs[name] = OpenJob(node, self._build_launch(node, live), self._size_of(name))
+        return jobs
+
+    # Questions about the jobs, which change nothing.
+
+    def _parents_allow(self, node: Node, live: set[str]) -> bool:
+        """Return whether each parent is complete, or has a launch that the job can be queued behind."""
+        for parent in node.parents:
+            if parent in self._complete:
+                continue
+            launched = _select_live(self._progress[parent].launches, live)
+            if not (self.executor.queues and launched):
+                return False
+            if not self._adapter.can_queue_behind(node.job, launched[-1]):
+                return False
+            if self._adapter.scheduler and storage.exists(storage.join(launched[-1].url, STOPPED_MARK)):
                 return False
         return True
 
-    def _cancel(self, launches: Sequence[Launch]) -> None:
-        """Cancel launches; if the scheduler has just gone away, the next tick that it answers does so."""
-        try:
-            self.executor.cancel(launches)
-        except SubmissionError as error:
-            if error.tag != "no_answer":
-                raise
-            self._uncancelled |= {launch.token: launch for launch in launches}
-
-    def recover(self) -> None:
-        """Read the launches again after I/O errors, which may have interrupted a submission.
-
-        Launches that ended meanwhile failed from the storage, so they count against neither job nor node.
-        """
-        for name, node in self.nodes.items():
-            if name not in self._complete:
-                progress = self._progress[name]
-                known = {launch.token for launch in progress.launches}
-                progress.launches += [each for each in launches_of(node.folder) if each.token not in known]
-                progress.excused |= {launch.token for launch in progress.launches}
-                node.folder.reset_idle_launches()
-
-    def has_gang_on_cluster(self) -> bool:
-        """Whether a gang is queued or running, whose allocation is worth waiting for space on the disk."""
-        gangs = [name for name, node in self.nodes.items() if node.job.layout == "gang"]
-        is_launched = any(self._progress[name].launches for name in gangs if name not in self._complete)
-        return self.executor.queues and is_launched
-
-    def _update_exclusions(self, live: set[str]) -> None:
-        """Let the queued jobs know of nodes that were excluded or cleared since the last tick."""
-        launches = [launch for launch in self._launches() if launch.token in live]
-        if not (self._chooser and launches):
-            return
-        excluded = hosts_to_avoid(launches[0].folder)
-        # How many of them a job can do without changes as other nodes go down and return.
-        is_due = next(self._polls) % _EXCLUSION_POLLS == 0 and bool(excluded)
-        if is_due or excluded != self._excluded:
-            cleared = [node for node in self._excluded if node not in excluded]
-            if self._chooser.avoid(launches, excluded, cleared):
-                self._excluded = excluded
-
-    def _launches(self) -> list[Launch]:
-        return [launch for progress in self._progress.values() for launch in progress.launches]
-
-    def _advance(self, name: str, live: set[str]) -> bool:
-        """Apply the rule to one job; True if there is more to do for it."""
-        node, progress = self.nodes[name], self._progress[name]
-        running = [launch for launch in progress.launches if launch.token in live]
-        own = [launch for launch in running if not launch.allocation]  # other jobs need shared allocations
-        if self._is_complete(name):
-            self._stop_surplus(progress, own)
-            if not running:
-                node.folder.tidy()
-            return False
-        if not progress.launches and not self._parents_allow(node, live):
-            return False  # nothing to start or cancel, so the files of its ancestors need not be read
-        if node.folder.is_cancelled() or any(map(self._has_failed, self._shared.list_needed(name))):
-            self._cancel(own)
-            return False
-        running = [launch for launch in running if self._is_alive(progress, launch)]
-        for launch in filter(self._shared.is_unchecked, running):
-            self._obstacles.check(progress, launch)
-            self._widen(node, launch)
-        if running or not self._are_settled(progress, live):
-            return True
-        # Find out why attempts died first: that decides on quarantine and on the next launch's resources.
-        self._classify_losses(node, progress, live)
-        if not self._should_launch(node, progress) or not self._parents_allow(node, live):
-            return False
-        # without a free slot, or during a pause, there is more to do
-        is_pause = not self._room.has_slot(name, live) or self._clock() < progress.not_before
-        return is_pause or self._launch(node, live)
-
-    def _is_complete(self, name: str) -> bool:
-        """Return whether a job has a manifest, and publish the manifest if all shards are done."""
-        if name not in self._complete:
-            folder = self.nodes[name].folder
-            if self._clock() > self._folded + _FOLD_SECONDS:
-                self._folded = self._clock()
-                folder.fold_commits()
-            if folder.publish_manifest():
-                self._complete[name] = job_status(folder)
-        return name in self._complete
-
-    def _stop_surplus(self, progress: JobProgress, running: Sequence[Launch]) -> None:
-        """Stop the tasks of a complete job, which can only be duplicating work."""
-        if not running:
-            return
-        progress.complete_since = progress.complete_since or self._clock()
-        self.executor.nudge(running)
-        lease_seconds = running[0].asked.lease_seconds
-        if self._clock() > progress.complete_since + lease_seconds:  # they are unresponsive
-            self._cancel(running)
+    def _are_parents_complete(self, node: Node) -> bool:
+        return all(parent in self._complete for parent in node.parents)
 
     def _has_failed(self, name: str) -> bool:
         """True if the job or one of its ancestors cannot continue."""
@@ -365,172 +409,68 @@ class Driver:
         pending = [name]
         while pending:
             node = self.nodes[pending.pop()]
-            if self._progress[node.job.name].lost or node.folder.is_cancelled() or node.folder.quarantined():
+            progress = self._progress[node.job.name]
+            if progress.is_given_up or node.folder.is_cancelled() or node.folder.quarantined():
                 return True
-            parents = [each for each in node.parents if each not in seen and each not in self._complete]
-            seen.update(parents)
-            pending += parents
+            unseen = [parent for parent in node.parents if parent not in seen]
+            seen.update(unseen)
+            pending += [parent for parent in unseen if parent not in self._complete]
         return False
 
-    def _is_alive(self, progress: JobProgress, launch: Launch) -> bool:
-        """False if all heartbeats of a launch have expired and no task is still pending."""
-        if launch.token in progress.presumed_dead:
-            return False
-        if self._obstacles.is_suspended(launch):
-            self._monitor.reset(launch.token)
-            return True
-        folder, lease_seconds = launch.folder, launch.asked.lease_seconds
-        left = functools.partial(self.executor.tasks_left, launch)
-        if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):
-            return True
-        _log.warning("no task of launch %s sends heartbeats: its shards are given to another", launch.token)
-        progress.presumed_dead.add(launch.token)
-        if self._scheduler:
-            report_loss(folder, launch.token, "lost")
-        self._cancel([launch])
-        return False
-
-    def _widen(self, node: Node, launch: Launch) -> None:
-        """Cancel a launch that was queued on a guess which the parents' outputs have proved too small."""
-        name, outgrown = node.job.name, self._progress[node.job.name].outgrown
-        if launch.token in outgrown or launch.allocation or not self._has_inputs(node):
-            return
-        if need := self._sizer.falls_short(name, launch):
-            _log.warning("job %s is submitted again: its plan needs %s", name, need)
-            outgrown.add(launch.token)
-            self._cancel([launch])
-
-    def _are_settled(self, progress: JobProgress, live: set[str]) -> bool:
-        """Whether all ended launches have been out of the queue for ``settle_seconds``."""
-        now = self._clock()
-        known = live - progress.presumed_dead
-        for launch in progress.launches:
-            if launch.token in known or launch.token in progress.classified:
-                progress.gone_since.pop(launch.token, None)
-            else:
-                progress.gone_since.setdefault(launch.token, now)
-        settle = self.executor.settle_seconds
-        return all(now - since >= settle for since in progress.gone_since.values())
-
-    def _classify_losses(self, node: Node, progress: JobProgress, live: set[str]) -> None:
-        """Classify the attempts of ended launches that recorded no outcome."""
-        for launch in progress.launches:
-            if launch.token in progress.classified or launch.token in live - progress.presumed_dead:
-                continue
-            if not is_classified(node.folder, launch.token):
-                if self._chooser and launch.token not in progress.excused:
-                    failed_hosts = functools.partial(self._chooser.failed_hosts, launch)
-                    blame_idle_launch(node.folder, launch.token, failed_hosts)
-                lost = classify_losses(
-                    node.folder, launch.token, self.executor.ends(launch), self._bounded(node)
-                )
-                if lost:
-                    counts = ", ".join(f"{count} {kind}" for kind, count in sorted(lost.items()))
-                    _log.warning("job %s, launch %s: attempts lost: %s", node.job.name, launch.token, counts)
-            progress.classified.add(launch.token)
-
-    def _should_launch(self, node: Node, progress: JobProgress) -> bool:
-        """Whether to launch; with quarantined shards, only while launches make progress on the others.
-
-        If a launch only quarantined shards, the next would do the same.
-        """
-        if progress.lost or not node.folder.quarantined():
-            return not progress.lost
-        if not progress.launches or not self._remaining(node):
-            return False
-        newest = progress.launches[-1].token
-        return losses(node.folder, newest) > 0 or len(node.folder.done()) > node.folder.intent(newest)["done"]
-
-    def _parents_allow(self, node: Node, live: set[str]) -> bool:
-        """Return whether each parent is complete, or has a launch that the job can be queued behind."""
-        for parent in node.parents:
-            if parent in self._complete:
-                continue
-            launched = [launch for launch in self._progress[parent].launches if launch.token in live]
-            if not (self.executor.queues and launched):
-                return False
-            if not self._adapter.can_queue_behind(node.job, launched[-1]):
-                return False
-            if self._scheduler and storage.exists(storage.join(launched[-1].url, STOPPED_MARK)):
-                return False
-        return True
-
-    def _launch(self, node: Node, live: set[str]) -> bool:
-        """Launch a job, unless its shards turn out to be done; False if the job is given up."""
-        progress = self._progress[node.job.name]
-        if self._has_inputs(node):
-            renew_plan(node.folder)
-            node.folder.ensure_plan()
-            if self._is_complete(node.job.name):
-                return True
-        # An idle launch began no attempt. After several in a row, the job is at fault and not the nodes.
-        idle = node.folder.num_idle_launches()
-        if idle >= MAX_IDLE_LAUNCHES:
-            progress.idle_nodes = acquit_idle_launches(node.folder)
-            progress.lost = True
-            return False
-        self._lock.check()
-        wanted = self._next_launch(node, live)
-        began = time.monotonic()
-        launch = self._admission.admit(wanted, live, lambda: self._list_open_jobs(live))
-        if launch is None:
-            return not progress.lost
-        try:
-            self.executor.launch(launch)
-        except SubmissionError as error:
-            return self._obstacles.tolerates(progress, launch, error)
-        check_recorded(launch, self.executor)
-        self._obstacles.note_submission(launch)
-        self.launch_seconds += time.monotonic() - began
-        live.add(launch.token)
-        progress.launches.append(launch)
-        progress.not_before = self._clock() + relaunch_pause_seconds(idle, self.executor.poll_seconds)
-        return True
-
-    def _list_open_jobs(self, live: set[str]) -> dict[str, OpenJob]:
-        """Return the incomplete jobs, with a launch for those that could join a shared allocation now."""
-        jobs = {name: OpenJob(node) for name, node in self.nodes.items() if not self._is_complete(name)}
-        for name, (node, _, _) in jobs.items():
-            progress = self._progress[name]
-            if not is_occupied(progress, live):
-                self._classify_losses(node, progress, live)
-                if not self._has_failed(name) and node.folder.num_idle_launches() < MAX_IDLE_LAUNCHES:
-                    jobs[name] = OpenJob(node, self._next_launch(node, live), self._size_of(name))
-        return jobs
-
-    def _next_launch(self, node: Node, live: set[str]) -> Launch:
-        """Build a job's next launch. A relaunch may get more memory or time, and avoids faulty nodes."""
-        # a complete parent may still have surplus tasks or segments in the queue
-        awaited = [name for name in node.parents if name not in self._complete]
-        parents = [launch for name in awaited for launch in self._progress[name].launches]
-        again = bool(self._progress[node.job.name].launches)
-        self._sizer.place(node.job.name)
-        return Launch(
-            token=new_token(),
-            folder=node.folder,
-            num_tasks=self._sizer.num_tasks(node.job.name),
-            after=tuple(parent for parent in parents if parent.token in live),
-            resources=next_resources(node.folder, self._remaining(node), self._bounded(node))
-            if again
-            else None,
-            exclude=hosts_to_avoid(node.folder) if self._chooser else (),
-            epoch=self._lock.epoch,
-        )
-
-    def _has_inputs(self, node: Node) -> bool:
-        return all(parent in self._complete for parent in node.parents)
-
-    def _is_open(self, name: str) -> bool:
+    def _can_still_run(self, name: str) -> bool:
         return not (name in self._complete or self._has_failed(name))
 
-    def _remaining(self, node: Node) -> list[int]:
-        """Remaining shards; none before there is a plan."""
+    def _list_remaining_shards(self, node: Node) -> list[int]:
+        """Return the shards that are neither done nor quarantined; none before there is a plan."""
         folder = node.folder
         return sorted(set(range(folder.num_shards() or 0)) - folder.done() - folder.quarantined().keys())
 
-    def _bounded(self, node: Node) -> Resources | None:
-        """Return a job's resources with their growth capped by the cluster; None without a scheduler."""
-        return self._adapter.bound_resources(self._sizer.place(node.job.name)) if self._scheduler else None
+    def _launches(self) -> list[Launch]:
+        return [launch for progress in self._progress.values() for launch in progress.launches]
+
+    # The methods that ``run_recipe`` and ``poll_until_done`` call between ticks and at the end.
+
+    def may_detach(self, scope: DriverScope) -> bool:
+        """Return whether the run can continue without this driver."""
+        policy = self._adapter.limit_policy
+        if self.is_queued:
+            return True
+        # Other callers' jobs may have filled the user's queue. A gate then submits this caller's jobs later.
+        return bool(scope.kept_jobs and policy and policy.leaves_rest_to_gate)
+
+    def is_scope_finished(self, scope: DriverScope) -> bool:
+        """Return whether the shards that this caller waits for have ended, and the rest is queued."""
+        awaited_shards = scope.partial_jobs  # by job name; empty if the caller waits for the whole run
+        if not awaited_shards or not self.is_queued:
+            return False
+        if any(name not in awaited_shards for name in self._busy):
+            return False
+        for name in self._busy:
+            folder = self.nodes[name].folder
+            unfinished = awaited_shards[name] - folder.done() - folder.quarantined().keys()
+            if unfinished:
+                return False
+        return True
+
+    def recover(self) -> None:
+        """Read the launches again after I/O errors, which may have interrupted a submission.
+
+        The launches so far are excused: the storage may have ended them, so no job or host is blamed.
+        """
+        for name, node in self.nodes.items():
+            if name not in self._complete:
+                progress = self._progress[name]
+                known = {launch.token for launch in progress.launches}
+                recorded = launches_of(node.folder)
+                progress.launches += [launch for launch in recorded if launch.token not in known]
+                progress.excused |= {launch.token for launch in progress.launches}
+                node.folder.reset_idle_launches()
+
+    def has_gang_on_cluster(self) -> bool:
+        """Return whether a gang is queued or running. If so, the driver waits out a full disk."""
+        gangs = [name for name, node in self.nodes.items() if node.job.layout == "gang"]
+        is_launched = any(self._progress[name].launches for name in gangs if name not in self._complete)
+        return self.executor.queues and is_launched
 
     def statuses(self) -> list[JobStatus]:
         """State of every job."""
@@ -544,13 +484,15 @@ class Driver:
         return statuses
 
     def end_leftovers(self) -> None:
-        """Stop surplus tasks: overtaken ones, and unresponsive processes."""
+        """Ask the tasks that still run at the end of the run to exit, and cancel those that do not."""
         launches = self._launches()
         deadline = self._clock() + _LEFTOVER_SECONDS
-        while (live := self.executor.live(launches)) and self._clock() < deadline:
-            self.executor.nudge([launch for launch in launches if launch.token in live])
+        live = self.executor.live(launches)
+        while live and self._clock() < deadline:
+            self.executor.nudge(_select_live(launches, live))
             time.sleep(self.executor.poll_seconds)
-        self.executor.cancel([launch for launch in launches if launch.token in (live or set())])
+            live = self.executor.live(launches)
+        self.executor.cancel(_select_live(launches, live or set()))
         for name in self._complete:
             self.nodes[name].folder.tidy()
 
@@ -559,15 +501,55 @@ class Driver:
         self.executor.cancel(self._launches())
 
     def failures(self, excused: Collection[str] = ()) -> list[str]:
-        """One line per job that cannot continue by itself, unless the run is complete without it."""
-        reasons = {
-            name: failure_of(
-                self.nodes[name].folder, one.refusal, one.launches if one.lost else (), one.idle_nodes
-            )
-            for name, one in self._progress.items()
-        }
-        return [f"{name}: {reason}" for name, reason in reasons.items() if reason and name not in excused]
+        """Return one line for each failed job, except for the ``excused`` jobs."""
+        lines = []
+        for name, progress in self._progress.items():
+            idle_launches = progress.launches if progress.is_given_up else ()
+            reason = failure_of(self.nodes[name].folder, progress.refusal, idle_launches, progress.idle_nodes)
+            if reason and name not in excused:
+                lines.append(f"{name}: {reason}")
+        return lines
 
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""
         return [progress.refusal for progress in self._progress.values() if progress.refusal]
+
+
+def _select_live(launches: Sequence[Launch], live: set[str]) -> list[Launch]:
+    return [launch for launch in launches if launch.token in live]
+
+
+def _list_quarantined_jobs(nodes: Mapping[str, Node]) -> list[str]:
+    return [name for name, node in nodes.items() if node.folder.quarantined()]
+
+
+def _check_detach(executor: Executor, *, detach: bool) -> None:
+    if detach and not executor.queues:
+        raise ConfigError(
+            "only the slurm executor, or another that queues, can be left alone",
+            got=f"--detach with {executor.name}",
+        )
+
+
+def _raise_failures(
+    driver: Driver, run_url: str, failed_before: Sequence[str], *, detach: bool, is_successor: bool
+) -> None:
+    """Raise an error if jobs have failed. ``failed_before`` had already failed when the driver started."""
+    excused = excused_jobs(run_url)  # diverged training runs of a sweep, which do not fail the run
+    failures = driver.failures(excused)
+    refusals = driver.refusals()
+    if not failures:
+        return
+    if len(refusals) == len(failures):  # the scheduler's own error explains everything
+        if is_successor and driver.is_queued:
+            return  # this driver must still submit its successor, which retries the job
+        raise refusals[0]
+    if detach and driver.is_queued:
+        return  # the run is not over yet
+    folders = {name: node.folder for name, node in driver.nodes.items() if name not in excused}
+    raise JobError(
+        "the run is not complete",
+        where=run_url,
+        got="\n".join(failures).replace("\n", "\n       "),
+        fix=next_step(folders, refusals, failed_before, run_url),
+    )

@@ -38,6 +38,15 @@ class JobProgress:
     obstacles: dict[str, tuple[Obstacle | None, int]] = field(default_factory=dict)
     """Launch -> its obstacle, and the polls in a row that have shown it."""
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether this driver will not launch the job again."""
+        return self.lost
+
+    def give_up(self) -> None:
+        """Keep this driver from launching the job again."""
+        self.lost = True
+
 
 def relaunch_pause_seconds(idle: int, poll_seconds: float) -> float:
     """Seconds before a relaunch after ``idle`` launches without an attempt: exponential, with jitter."""

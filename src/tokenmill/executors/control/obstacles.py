@@ -109,7 +109,7 @@ class ObstacleWatch:
             _episode(launch).end()
             WaitEpisode(launch.folder.run_url).end()  # the run has a driver, so it waits for no controller
 
-    def tolerates(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> bool:
+    def handle_refusal(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> bool:
         """Return whether a refused launch is tried again; if not, its job is given up."""
         name = launch.folder.job.name
         poll_seconds = self._executor.poll_seconds
@@ -141,7 +141,7 @@ class ObstacleWatch:
 
     def _give_up(self, progress: JobProgress, launch: Launch, error: SubmissionError) -> None:
         """Give up one job and its children; the others continue."""
-        progress.lost = True
+        progress.give_up()
         progress.refusal = error
         _log.warning("job %s: %s: %s", launch.folder.job.name, error.what, error.got)
         if self._scheduler:

@@ -64,7 +64,7 @@ def prepare_run(
             warn_of_changes(node.folder, verified, uncompared)
         has_changed = name in changed or name in served_anew
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: inputs were fixed
-            node.folder.release()
+            node.folder.clear_quarantine()
 
 
 def _list_earlier_inputs(recipe: Recipe, run_url: str) -> list[str]:

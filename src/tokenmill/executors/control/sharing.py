@@ -3,7 +3,7 @@
 The allocation has a driver of its own, so the run's driver leaves those jobs alone until it has ended.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.job_progress import JobProgress
@@ -77,11 +77,12 @@ class SharedLaunches:
             ]
         self._ended = (self._ended | ended) - live
 
-    def is_unchecked(self, launch: Launch) -> bool:
-        """Return True once in a tick for each token, so that an allocation's obstacle is one alert."""
-        is_new = launch.token not in self._checked
-        self._checked.add(launch.token)
-        return is_new
+    def take_unchecked(self, launches: Sequence[Launch]) -> Iterator[Launch]:
+        """Yield a launch of each token once in a tick, so that an allocation's obstacle is one alert."""
+        for launch in launches:
+            if launch.token not in self._checked:
+                self._checked.add(launch.token)
+                yield launch
 
     def takes(self, launch: Launch, live: set[str], list_jobs: Callable[[], dict[str, OpenJob]]) -> bool:
         """Return whether a job runs in a group, which is submitted with its first job.

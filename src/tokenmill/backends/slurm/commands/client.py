@@ -16,11 +16,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
-from tokenmill.backends.slurm.commands.clusters import (
-    current_cluster,
-    with_cluster,
-    without_heading,
-)
+from tokenmill.backends.slurm.commands.clusters import current_cluster, with_cluster, without_heading
 from tokenmill.backends.slurm.commands.history import was_taken
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.environment import variable, variables

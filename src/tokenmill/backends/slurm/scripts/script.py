@@ -1,16 +1,21 @@
 """The text of SLURM batch scripts, built from a launch and a site. Nothing is submitted here.
 
-``batch_script`` writes the ``#SBATCH`` lines, the site's setup, and the command that starts workers. A site
-describes a cluster, and its flags override ours; see sbatch(1). A chunk is one ``sbatch`` call of a launch.
-A packed launch runs a pool of workers on each node. A part is a set of a gang's ranks with equal resources.
+A site is the user's description of a cluster, and its flags override ours. It may have sections with other
+settings for some jobs, such as those with GPUs. A chunk is one ``sbatch`` call of a launch. Its script has::
 
-A gang with several parts is one heterogeneous job, with consecutive ranks::
+    #SBATCH --array=0-99 ...    1. the header
+    module load cuda            2. the site's setup
+    exec python -m ...worker    3. the command
+
+An array runs one worker in each SLURM job. A packed array runs a pool of many workers on each node instead.
+A gang runs a supervisor, which starts the ranks with ``srun`` and restarts them after a failure.
+
+A part is a set of a gang's ranks with equal resources; most gangs have one, and so has every array. A gang
+with several parts is a heterogeneous job, with one component for each part::
 
     #SBATCH ...part 0...        srun --het-group=0 --ntasks=1 ... worker
     #SBATCH hetjob               :   --het-group=1 --ntasks=4 ... worker
     #SBATCH ...part 1...
-
-The batch script of a gang runs ``supervisor``, which runs that ``srun`` as often as the ranks need a restart.
 """
 
 import re
@@ -18,17 +23,11 @@ import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 from tokenmill.backends.slurm.scripts.arithmetic import Packing, read_packing
-from tokenmill.backends.slurm.scripts.command import (
-    POOL_MODULE,
-    SUPERVISOR_MODULE,
-    pool_options,
-    pool_step,
-)
+from tokenmill.backends.slurm.scripts.command import POOL_MODULE, SUPERVISOR_MODULE, pool_options, pool_step
 from tokenmill.backends.slurm.scripts.request import (
     Need,
     NodeOffer,
@@ -67,15 +66,24 @@ __all__ = [
 ]
 
 NAME_PREFIX = "tokenmill"
-_JOB_WIDE = ("comment", "dependency", "export", "job-name", "kill-on-invalid-dep", "open-mode", "output")
+_JOB_WIDE_FLAGS = (
+    "comment",
+    "dependency",
+    "export",
+    "job-name",
+    "kill-on-invalid-dep",
+    "open-mode",
+    "output",
+)
 """Flags of the first component that apply to the whole heterogeneous job."""
 ALLOWED = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "SHELL", "TMPDIR")
-"""Variables that every job may see; a site allows more. With ALL, secrets may enter SLURM's database."""
-_MODULES = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
+"""Variables that every job inherits. With ``--export=ALL``, secrets could enter SLURM's database."""
+_DEFINE_MODULE = 'test -r "$MODULESHOME/init/bash" && . "$MODULESHOME/init/bash"'
 """Defines the shell function ``module``, for Lmod and Environment Modules alike."""
-_PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
-_LOADS = re.compile(r"(^|[\s;&|(])(module|ml)\s")
-_READS = re.compile(r"(^|[\s;&|(])(source|\.)\s")
+_READ_PROFILE = "type module >/dev/null 2>&1 || { own_path=$PATH; . /etc/profile; PATH=$own_path:$PATH; }"
+"""Falls back on the login profile if ``module`` is still undefined."""
+_LOADS_MODULE = re.compile(r"(^|[\s;&|(])(module|ml)\s")
+_SOURCES_FILE = re.compile(r"(^|[\s;&|(])(source|\.)\s")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +97,7 @@ class LaunchChunk:
     num_tasks: int
     """Array tasks (array), or ranks (gang)."""
     segment: int = 0
-    """Index in a gang's chain of submissions."""
+    """Index in the chain of SLURM jobs by which a gang outlasts the time limit."""
     is_single: bool = False
     """One task as a plain job, on a cluster without arrays."""
     packing: Packing | None = None
@@ -97,29 +105,30 @@ class LaunchChunk:
     pool: GangPart | None = None
     """Resources of one SLURM job of a packed launch, with one rank for the pool of each node."""
     offers: tuple[NodeOffer, ...] = ()
-    """The nodes of each part, as the cluster shows them; empty: as the site states them."""
+    """The size of the nodes for each part, as SLURM reports it. If empty, the site's values apply."""
 
 
 def chunks_of(launch: Launch, max_array_size: int, packing: Packing | None = None) -> list[LaunchChunk]:
-    """Cut a launch into arrays of at most ``max_array_size`` tasks with indices from 0, or into segments."""
+    """Cut a launch into chunks: one for each segment of a gang, or as many job arrays as its tasks need.
+
+    ``max_array_size`` is the cluster's limit on a job array, and 0 if the cluster allows no job arrays.
+    """
     if launch.folder.job.layout == "gang":
         segments = range(launch.folder.job.resources.segments)
         return [LaunchChunk(number=k, first_task=0, num_tasks=launch.num_tasks, segment=k) for k in segments]
     packing = packing or read_packing(launch.folder.intent(launch.token))
     num_jobs = packing.num_jobs if packing else launch.num_tasks
     size = max_array_size or 1
-    chunk = partial(LaunchChunk, is_single=not max_array_size, packing=packing)
     return [
-        chunk(number=number, first_task=start, num_tasks=min(size, num_jobs - start))
+        LaunchChunk(
+            number=number,
+            first_task=start,
+            num_tasks=min(size, num_jobs - start),
+            is_single=not max_array_size,
+            packing=packing,
+        )
         for number, start in enumerate(range(0, num_jobs, size))
     ]
-
-
-def job_name(launch: Launch, chunk: LaunchChunk) -> str:
-    """Name of a chunk at the scheduler: holds the launch's token."""
-    if launch.allocation:
-        return f"{NAME_PREFIX}-shared-{launch.allocation}-c0"
-    return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
 
 
 def batch_script(
@@ -139,35 +148,49 @@ def batch_script(
         site: the cluster, with all its sections.
         parent_ids: ids of all arrays of all parents; the chunk waits until every one has succeeded.
         previous: id of the gang's segment before this one, which must have ended, in any state.
-        view: mounts of the site's container, if it has one.
+        view: the host's folders and code that the site's container sees, if the site has a container.
         snapshot: path of the run's frozen code, if it has any.
     """
-    gang = launch.folder.job.layout == "gang"
-    needs = list_needs(launch.asked, chunk.offers, is_gang=gang)
-    if chunk.pool:
-        needs = [Need(kind="pools", part=chunk.pool, seconds=launch.asked.time_seconds)]
-    command = _command(launch, chunk, site, view)
-    sites = part_sites([need.part for need in needs], site, launch.asked.section)
-    site = sites[0]
-    flags = job_flags(launch, chunk, site, parent_ids, previous)
-    own, *others = (request_flags(need, place, flags) for need, place in zip(needs, sites, strict=True))
-    header: Flags = {name: flags[name] for name in ("open-mode", "output", "signal")}  # sites cannot unset
-    header["job-name"] = job_name(launch, chunk)
-    if not gang:
-        header["nodes"] = "1"
-    if not gang and not chunk.is_single:
-        header["array"] = f"0-{chunk.num_tasks - 1}%{chunk.num_tasks}"
+    resources = launch.asked
+    needs = list_needs(resources, chunk.offers, is_gang=launch.folder.job.layout == "gang")
+    if chunk.pool:  # a packed array requests its pools instead of single tasks
+        needs = [Need(kind="pools", part=chunk.pool, seconds=resources.time_seconds)]
+    command = _build_command(launch, chunk, site, view)
+
+    # Each part gets its own size and partition. The first part's settings also apply to the job as a whole.
+    sites = part_sites([need.part for need in needs], site, resources.section)
+    job_site = sites[0]
+    common = job_flags(launch, chunk, job_site, parent_ids, previous)
+    components = [
+        request_flags(need, part_site, common) for need, part_site in zip(needs, sites, strict=True)
+    ]
+    header = _required_flags(launch, chunk, common) | components[0]
+
     lines = ["#!/bin/bash", "", "# Parameters"]
-    lines += [header_line(*flag) for flag in sorted((header | own).items())]
-    if setup := [*setup_lines(site), *code_lines(snapshot)]:
+    lines += [header_line(name, value) for name, value in sorted(header.items())]
+    setup = [*setup_lines(job_site), *code_lines(snapshot)]
+    if setup:
         lines += ["", "# setup", *setup]
-    if site.container and (
-        start := container_lines(site.container, view or HostView(), passed_variables(site))
-    ):
-        lines += ["", "# container", *start]
-    # the variable lets entries use submitit.JobEnvironment
+    if job_site.container:
+        container_setup = container_lines(job_site.container, view or HostView(), passed_variables(job_site))
+        if container_setup:
+            lines += ["", "# container", *container_setup]
+    # SUBMITIT_EXECUTOR lets the job's code use submitit.JobEnvironment.
     lines += ["", "# command", "export SUBMITIT_EXECUTOR=slurm", command, ""]
-    return _add_components("\n".join(lines), others)
+    return _add_components("\n".join(lines), components[1:])
+
+
+# 1. The header
+
+
+def parts_of(resources: Resources) -> tuple[GangPart, ...]:
+    """The parts of a gang; one if all ranks are alike."""
+    if resources.parts:
+        return resources.parts
+    ranks = max(1, resources.tasks)
+    return (
+        GangPart(ranks=ranks, cpus=resources.cpus, gpus=resources.gpus, memory_bytes=resources.memory_bytes),
+    )
 
 
 def list_needs(resources: Resources, offers: Sequence[NodeOffer], *, is_gang: bool) -> list[Need]:
@@ -184,36 +207,68 @@ def list_needs(resources: Resources, offers: Sequence[NodeOffer], *, is_gang: bo
     ]
 
 
+def part_sites(parts: Sequence[GangPart], site: Site, section: str) -> list[Site]:
+    """Return the site's settings for each part of a gang. One script starts all, so they share its setup."""
+    job_site = site.for_kind(has_gpus=any(part.gpus for part in parts), section=section)
+    shared = {key: getattr(job_site, key) for key in ("setup", "python", "container", "srun_args")}
+    return [replace(site.for_kind(has_gpus=part.gpus > 0, section=section), **shared) for part in parts]
+
+
 def job_flags(
     launch: Launch, chunk: LaunchChunk, site: Site, parent_ids: Sequence[str], previous: str
 ) -> dict[str, Any]:
     """The flags of a chunk that do not depend on its size."""
-    gang = launch.folder.job.layout == "gang"
-    output = f"chunk{chunk.number}.{'%j' if gang or chunk.is_single else '%A_%a'}.out"
-    # The notice is the signal before the time limit. SLURM sends it to the srun step, or with "B:" to the
-    # batch shell, which the worker or its container runtime has replaced.
-    notice = notice_signal(site.container) if gang or _has_step(chunk, site) else "B:USR1"
+    is_gang = launch.folder.job.layout == "gang"
+    job_id_pattern = "%j" if is_gang or chunk.is_single else "%A_%a"
+    # The notice is the signal that warns of the time limit. SLURM sends it to the tasks of srun. Without
+    # srun, "B:" sends it to the batch shell, which the worker has replaced by exec.
+    uses_srun = is_gang or _array_needs_srun(chunk, site)
+    notice = notice_signal(site.container) if uses_srun else "B:USR1"
+    # Either SLURM or the driver restarts, never both. SLURM requeues a gang that was preempted or lost a
+    # node. The driver relaunches the lost shards of an array.
+    requeue_flag = "requeue" if is_gang else "no-requeue"
     flags: dict[str, Any] = {
         "comment": f"{NAME_PREFIX}:{launch.token}",
         # As under sbatch, a user's script finds the environment from which it was submitted.
         "export": "ALL" if launch.folder.job.kind.role == "script" else exported(site),
         "open-mode": "append",
-        "output": f"{escaped(launch.url)}/{output}",
+        "output": f"{escaped(launch.url)}/chunk{chunk.number}.{job_id_pattern}.out",
         "signal": f"{notice}@{launch.asked.notice.seconds or site.signal_seconds}",
-        # Either SLURM or the driver restarts, never both. SLURM requeues a gang after preemption or the
-        # failure of a node without a spare; the driver relaunches a gang whose supervisor has given up,
-        # and all lost shards of an array.
-        "requeue" if gang else "no-requeue": True,
+        requeue_flag: True,
         "no-kill": launch.asked.spare_nodes > 0,  # the job outlives a failed node
         "exclude": ",".join(launch.exclude),
     }
     # a segment waits for the parents as well: the one before it may never have run
-    waits = [f"afterany:{previous}"] if previous else []
+    dependencies = [f"afterany:{previous}"] if previous else []
     if parent_ids:
-        waits.append("afterok:" + ":".join(parent_ids))
+        dependencies.append("afterok:" + ":".join(parent_ids))
         flags["kill-on-invalid-dep"] = "yes"  # else a child of a failed parent waits for ever
-    flags["dependency"] = ",".join(waits)
+    flags["dependency"] = ",".join(dependencies)
     return flags
+
+
+def _required_flags(launch: Launch, chunk: LaunchChunk, common: Mapping[str, Any]) -> Flags:
+    """Return the flags that a site cannot remove."""
+    flags: Flags = {name: common[name] for name in ("open-mode", "output", "signal")}
+    flags["job-name"] = job_name(launch, chunk)
+    if launch.folder.job.layout != "gang":
+        flags["nodes"] = "1"
+        if not chunk.is_single:
+            flags["array"] = f"0-{chunk.num_tasks - 1}%{chunk.num_tasks}"
+    return flags
+
+
+def job_name(launch: Launch, chunk: LaunchChunk) -> str:
+    """Name of a chunk at the scheduler: holds the launch's token."""
+    if launch.allocation:
+        return f"{NAME_PREFIX}-shared-{launch.allocation}-c0"
+    return f"{NAME_PREFIX}-{launch.folder.job.name}-{launch.token}-c{chunk.number}"
+
+
+def exported(site: Site) -> str:
+    """Value of ``--export``."""
+    modules = ("MODULESHOME", "MODULEPATH") if _uses_modules(site) else ()
+    return ",".join(dict.fromkeys((*ALLOWED, *modules, *site.environment)))
 
 
 def escaped(path: str) -> str:
@@ -221,35 +276,147 @@ def escaped(path: str) -> str:
     return path.replace("\\", "\\\\").replace("%", "%%")
 
 
-def _command(launch: Launch, chunk: LaunchChunk, whole_site: Site, view: HostView | None) -> str:
-    """Return the script's last lines, which start a gang's supervisor, an srun step, or the worker itself."""
-    site = whole_site.for_job(launch.asked)
-    python = site.container.python if site.container else site.python
-    options = view.python_options if view else ()
-    module = POOL_MODULE if chunk.packing else "tokenmill.executors.worker"
-    first_task = chunk.first_task * (chunk.packing.workers_per_job if chunk.packing else 1)
-    words = [
-        *python_command("-u", *options, "-m", module, python=python),
-        *("--job-folder", launch.folder.url, "--launch", launch.token),
-        *("--first-task", str(first_task), "--num-tasks", str(launch.num_tasks)),
-        *("--signal-seconds", str(site.signal_seconds)),
-        *(("--code", view.code) if view and view.code else ()),
-        *(pool_options(chunk.packing, is_array=not chunk.is_single) if chunk.packing else ()),
+def header_line(name: str, value: object) -> str:
+    """A flag as a line of a batch script."""
+    return f"#SBATCH --{name}" if value is True else f"#SBATCH --{name}={shlex.quote(str(value))}"
+
+
+def _add_components(script: str, components: Sequence[Flags]) -> str:
+    """Insert the further components of a heterogeneous job after the script's last ``#SBATCH`` line."""
+    if not components:
+        return script
+    lines = script.splitlines(keepends=True)
+    end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
+    added: list[str] = []
+    for flags in components:
+        added.append("#SBATCH hetjob\n")
+        added += [f"{header_line(key, flags[key])}\n" for key in sorted(flags) if key not in _JOB_WIDE_FLAGS]
+    return "".join([*lines[:end], *added, *lines[end:]])
+
+
+def with_components(
+    script: str,
+    flags: Mapping[str, str],
+    parts: Sequence[GangPart],
+    site: Site,
+    minutes: int,
+    section: str = "",
+) -> str:
+    """Make a caller's own script for ``parts[0]`` heterogeneous. ``flags`` are those of the whole job."""
+    sites = part_sites(parts, site, section)
+    components = [
+        request_flags(Need(part=part, seconds=60 * minutes), part_site, flags)
+        for part, part_site in zip(parts[1:], sites[1:], strict=True)
     ]
+    return _add_components(script, components)
+
+
+# 2. The setup
+
+
+def setup_lines(site: Site) -> list[str]:
+    """Return the shell lines that run the site's setup and set its variables."""
+    lines = [*original_lines(site.variables)]  # saves the values from before the setup
+    if _uses_modules(site):
+        lines.append(_DEFINE_MODULE)
+    if any(_LOADS_MODULE.search(line) for line in site.setup):
+        lines.append(_READ_PROFILE)
+    return [*lines, *site.setup, *export_lines(_assigned_variables(site))]
+
+
+def _uses_modules(site: Site) -> bool:
+    """True if the setup loads modules, or reads a file that may."""
+    return any(_LOADS_MODULE.search(line) or _SOURCES_FILE.search(line) for line in site.setup)
+
+
+def _assigned_variables(site: Site) -> dict[str, str]:
+    """Variables whose values the script sets."""
+    interface = {NETWORK_INTERFACE: site.network_interface} if site.network_interface else {}
+    return {**interface, **site.variables}
+
+
+def passed_variables(site: Site) -> list[str]:
+    """Names of the site's variables, which a container gets."""
+    return [*site.environment, *sorted(_assigned_variables(site))]
+
+
+# 3. The command
+
+
+def _build_command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> str:
+    """Return the script's last lines, which start the workers."""
+    job_site = site.for_job(launch.asked)
+    worker = _worker_words(launch, chunk, job_site, view)
     parts = parts_of(launch.asked)
     if launch.folder.job.layout == "gang":
+        srun = srun_words(parts, site, worker, view, launch.asked.section)
+        supervisor = _supervisor_lines(shlex.join(srun), launch, chunk, job_site)
+        return "\n".join([*gpu_lines(parts, job_site), *supervisor])
+    if not _array_needs_srun(chunk, job_site):
+        return "exec " + shlex.join([*_container_words(parts[0], job_site, view), *worker])
+    part = chunk.pool or replace(parts[0], ranks=1)
+    array_site = replace(job_site, srun_args=())  # the site's arguments of srun are meant for gangs
+    srun = srun_words([part], array_site, worker, view)
+    if chunk.pool:
+        srun = pool_step(srun)  # lets the other pools continue when one fails
+    return "exec " + shlex.join(srun)
+
+
+def _worker_words(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView | None) -> list[str]:
+    """Return the command line of a worker, or of a pool if the launch is packed."""
+    python = site.container.python if site.container else site.python
+    python_options = view.python_options if view else ()
+    module = POOL_MODULE if chunk.packing else "tokenmill.executors.worker"
+    workers_per_job = chunk.packing.workers_per_job if chunk.packing else 1
+    words = python_command("-u", *python_options, "-m", module, python=python)
+    words += ["--job-folder", launch.folder.url, "--launch", launch.token]
+    words += ["--first-task", str(chunk.first_task * workers_per_job), "--num-tasks", str(launch.num_tasks)]
+    words += ["--signal-seconds", str(site.signal_seconds)]
+    if view and view.code:
+        words += ["--code", view.code]
+    if chunk.packing:
+        words += pool_options(chunk.packing, is_array=not chunk.is_single)
+    if launch.folder.job.layout == "gang":
         words += ["--segment", str(chunk.segment)]
-        srun = shlex.join(srun_words(parts, whole_site, words, view, launch.asked.section))
-        return "\n".join([*gpu_lines(parts, site), *_supervised(srun, launch, chunk, site)])
-    if _has_step(chunk, site):
-        step = srun_words(
-            [chunk.pool or replace(parts[0], ranks=1)], replace(site, srun_args=()), words, view
-        )
-        return "exec " + shlex.join(pool_step(step) if chunk.pool else step)
-    return "exec " + shlex.join([*_container_words(parts[0], site, view), *words])
+    return words
 
 
-def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> list[str]:
+def _array_needs_srun(chunk: LaunchChunk, site: Site) -> bool:
+    """Return whether an array needs ``srun``: for pools on several nodes, or to start a container."""
+    if chunk.pool and chunk.pool.ranks > 1:
+        return True
+    return site.container is not None and site.container.starts_with_srun
+
+
+def srun_words(
+    parts: Sequence[GangPart],
+    site: Site,
+    worker: Sequence[str],
+    view: HostView | None = None,
+    section: str = "",
+) -> list[str]:
+    """The ``srun`` command that starts ``worker`` on all ranks of a gang as one step."""
+    words = ["srun"]
+    sites = part_sites(parts, site, section)
+    for number, (part, part_site) in enumerate(zip(parts, sites, strict=True)):
+        if number > 0:
+            words.append(":")  # begins the next component, which inherits no flags
+        export = "--export=ALL"  # otherwise srun would drop the variables that the setup has set
+        if part_site.container:
+            has_gpus = _has_gpus(part, part_site)
+            export += gpu_export(part_site.container, passed_variables(part_site), has_gpus=has_gpus)
+        words += [export, "--kill-on-bad-exit=1"]
+        if len(parts) > 1:
+            words.append(f"--het-group={number}")
+        words.append(f"--ntasks={part.ranks}")
+        requested = part_flags({}, part, part_site)
+        if "cpus-per-task" in requested:  # srun 22.05 does not take it from the job
+            words.append(f"--cpus-per-task={requested['cpus-per-task']}")
+        words += [*part_site.srun_args, *_container_words(part, part_site, view), *worker]
+    return words
+
+
+def _supervisor_lines(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> list[str]:
     """Shell lines that run the srun command of a gang under its supervisor."""
     python = site.python or sys.executable
     words = [
@@ -268,27 +435,19 @@ def _supervised(srun: str, launch: Launch, chunk: LaunchChunk, site: Site) -> li
     return [f"{has_module} 2>/dev/null && {command}", f"echo {shlex.quote(note)}", f"exec {srun}"]
 
 
-def _has_step(chunk: LaunchChunk, site: Site) -> bool:
-    """Whether the script of an array needs ``srun``."""
-    if chunk.pool and chunk.pool.ranks > 1:
-        return True
-    return site.container is not None and site.container.starts_with_srun
+def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
+    """Shell lines after which the ranks of a gang see all GPUs of the job on their node.
 
-
-def passed_variables(site: Site) -> list[str]:
-    """Names of the site's variables, which a container gets."""
-    return [*site.environment, *sorted(_set_variables(site))]
-
-
-def _set_variables(site: Site) -> dict[str, str]:
-    """Variables whose values the script sets."""
-    interface = {NETWORK_INTERFACE: site.network_interface} if site.network_interface else {}
-    return {**interface, **site.variables}
-
-
-def _has_gpus(part: GangPart, site: Site) -> bool:
-    """Whether a part gets GPUs, by its own resources or by the site's flags."""
-    return part.gpus > 0 or any(canonical_name(*flag) in GPUS for flag in part_flags({}, part, site).items())
+    srun inherits --gpus-per-task and binds each rank to its GPU, from which NCCL cannot reach the others
+    (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
+    may take GPUs of other jobs. So the script unsets the variables through which srun inherits the flag.
+    """
+    srun_flags = [word.partition("=")[0].lstrip("-") for word in site.srun_args]
+    site_flags = {*flags_of(site, has_gpus=True), *srun_flags}
+    has_own_binding = "gpu-bind" in site_flags or "tres-bind" in site_flags
+    if has_own_binding or not any(part.gpus for part in parts):
+        return []
+    return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
 
 
 def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[str]:
@@ -299,107 +458,8 @@ def _container_words(part: GangPart, site: Site, view: HostView | None) -> list[
     )
 
 
-def parts_of(resources: Resources) -> tuple[GangPart, ...]:
-    """The parts of a gang; one if all ranks are alike."""
-    if resources.parts:
-        return resources.parts
-    ranks = max(1, resources.tasks)
-    return (
-        GangPart(ranks=ranks, cpus=resources.cpus, gpus=resources.gpus, memory_bytes=resources.memory_bytes),
-    )
-
-
-def part_sites(parts: Sequence[GangPart], site: Site, section: str) -> list[Site]:
-    """Return the site's settings for each part of a gang. One script starts all, so they share its setup."""
-    job = site.for_kind(has_gpus=any(part.gpus for part in parts), section=section)
-    shared = {key: getattr(job, key) for key in ("setup", "python", "container", "srun_args")}
-    return [replace(site.for_kind(has_gpus=part.gpus > 0, section=section), **shared) for part in parts]
-
-
-def with_components(
-    script: str,
-    flags: Mapping[str, str],
-    parts: Sequence[GangPart],
-    site: Site,
-    minutes: int,
-    section: str = "",
-) -> str:
-    """Add the other parts as components to the script of the first; ``flags`` are those of the whole job."""
-    placed = zip(parts[1:], part_sites(parts, site, section)[1:], strict=True)
-    others = [request_flags(Need(part=part, seconds=60 * minutes), place, flags) for part, place in placed]
-    return _add_components(script, others)
-
-
-def _add_components(script: str, components: Sequence[Flags]) -> str:
-    """Insert the further components of a heterogeneous job after the script's last ``#SBATCH`` line."""
-    if not components:
-        return script
-    lines = script.splitlines(keepends=True)
-    end = max(number for number, line in enumerate(lines) if line.startswith("#SBATCH")) + 1
-    added: list[str] = []
-    for own in components:
-        added.append("#SBATCH hetjob\n")
-        added += [f"{header_line(key, own[key])}\n" for key in sorted(own) if key not in _JOB_WIDE]
-    return "".join([*lines[:end], *added, *lines[end:]])
-
-
-def gpu_lines(parts: Sequence[GangPart], site: Site) -> list[str]:
-    """Shell lines after which the ranks of a gang see all GPUs of the job on their node.
-
-    srun inherits --gpus-per-task and binds each rank to its GPU, from which NCCL cannot reach the others
-    (NVIDIA/nccl#1066). With --gpu-bind=none, SLURM 22.05 leaves CUDA_VISIBLE_DEVICES unset, so that ranks
-    may take GPUs of other jobs.
-    """
-    asked = {*flags_of(site, has_gpus=True), *(word.partition("=")[0].lstrip("-") for word in site.srun_args)}
-    if asked & {"gpu-bind", "tres-bind"} or not any(part.gpus for part in parts):
-        return []
-    return ["unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}"]
-
-
-def srun_words(
-    parts: Sequence[GangPart],
-    site: Site,
-    worker: Sequence[str],
-    view: HostView | None = None,
-    section: str = "",
-) -> list[str]:
-    """The ``srun`` command that starts ``worker`` on all ranks of a gang as one step."""
-    # the batch shell holds the allowed variables and the site's; srun alone would drop the latter
-    words = ["srun"]
-    sites = part_sites(parts, site, section)
-    for number, part in enumerate(parts):
-        site = sites[number]
-        group = [f"--het-group={number}"] if len(parts) > 1 else []
-        export = "--export=ALL"
-        if site.container:
-            export += gpu_export(site.container, passed_variables(site), has_gpus=_has_gpus(part, site))
-        flags = [export, "--kill-on-bad-exit=1", *group]  # no component takes them from another
-        asked = part_flags({}, part, site)
-        size = [f"--ntasks={part.ranks}"]
-        if "cpus-per-task" in asked:  # srun 22.05 does not take it from the job
-            size.append(f"--cpus-per-task={asked['cpus-per-task']}")
-        words += [*([":"] if number else []), *flags, *size, *site.srun_args]
-        words += [*_container_words(part, site, view), *worker]
-    return words
-
-
-def header_line(name: str, value: object) -> str:
-    """A flag as a line of a batch script."""
-    return f"#SBATCH --{name}" if value is True else f"#SBATCH --{name}={shlex.quote(str(value))}"
-
-
-def _uses_modules(site: Site) -> bool:
-    """True if the setup loads modules, or reads a file that may."""
-    return any(_LOADS.search(line) or _READS.search(line) for line in site.setup)
-
-
-def exported(site: Site) -> str:
-    """Value of ``--export``."""
-    modules = ("MODULESHOME", "MODULEPATH") if _uses_modules(site) else ()
-    return ",".join(dict.fromkeys((*ALLOWED, *modules, *site.environment)))
-
-
-def setup_lines(site: Site) -> list[str]:
-    """Shell lines before the command."""
-    modules = [_MODULES] * _uses_modules(site) + [_PROFILE] * any(map(_LOADS.search, site.setup))
-    return [*original_lines(site.variables), *modules, *site.setup, *export_lines(_set_variables(site))]
+def _has_gpus(part: GangPart, site: Site) -> bool:
+    """Whether a part gets GPUs, by its own resources or by the site's flags."""
+    if part.gpus > 0:
+        return True
+    return any(canonical_name(name, value) in GPUS for name, value in part_flags({}, part, site).items())

@@ -38,20 +38,13 @@ from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition, attempt_name
 from tokenmill.executors.launch import STOPPED_MARK
-from tokenmill.executors.nodes.blame import (
-    judge_attempt,
-    read_verdicts,
-    report_stop,
-)
+from tokenmill.executors.nodes.blame import judge_attempt, read_verdicts, report_stop
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.nodes.judge import Verdict
 from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.stop import find_seconds_left
 from tokenmill.run_folder.evidence.failures import is_outage
-from tokenmill.run_folder.evidence.records import (
-    AttemptRecord,
-    since_progress,
-)
+from tokenmill.run_folder.evidence.records import AttemptRecord, since_progress
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.retries import Backoff
 

@@ -1,0 +1,152 @@
+"""The driver's checks of launches that are queued, running or have just ended."""
+
+import functools
+import itertools
+import logging
+from collections.abc import Callable, Sequence
+
+from tokenmill.errors import SubmissionError
+from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.control.job_progress import JobProgress
+from tokenmill.executors.control.obstacles import ObstacleWatch
+from tokenmill.executors.control.postmortem import (
+    blame_idle_launch,
+    classify_losses,
+    hosts_to_avoid,
+    is_classified,
+)
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.planning.widths import LaunchSizer
+from tokenmill.executors.waiting.losses import report_loss
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.leases import LaunchMonitor
+from tokenmill.run_folder.task.clock import AwakeClock
+
+__all__: list[str] = []
+
+_log = logging.getLogger("tokenmill.driver")
+_EXCLUSION_POLLS = 10
+
+
+class LaunchWatch:
+    """Cancels launches that are dead, too small or surplus, and finds out how launches have ended."""
+
+    def __init__(
+        self,
+        adapter: ExecutorAdapter,
+        sizer: LaunchSizer,
+        obstacles: ObstacleWatch,
+        clock: Callable[[], float],
+    ) -> None:
+        self._adapter = adapter
+        self._executor = adapter.executor
+        self._scheduler = adapter.scheduler
+        self._chooser = adapter.node_chooser
+        self._sizer = sizer
+        self._obstacles = obstacles
+        self._clock = clock
+        self._polls = itertools.count(1)
+        self._excluded: tuple[str, ...] = ()
+        """The excluded nodes that the queued jobs know of."""
+        self.uncancelled: dict[str, Launch] = {}
+        # A driver inside an allocation is suspended together with its tasks.
+        self._monitor = LaunchMonitor(AwakeClock(clock) if adapter.is_inside_allocation else clock)
+
+    def cancel(self, launches: Sequence[Launch]) -> None:
+        """Cancel launches; if the scheduler has just gone away, the next tick that it answers does so."""
+        try:
+            self._executor.cancel(launches)
+        except SubmissionError as error:
+            if error.tag != "no_answer":
+                raise
+            self.uncancelled |= {launch.token: launch for launch in launches}
+
+    def retry_cancellations(self) -> None:
+        """Repeat the cancellations that the scheduler has not answered."""
+        if launches := list(self.uncancelled.values()):
+            self.uncancelled.clear()
+            self.cancel(launches)
+
+    def update_exclusions(self, launches: Sequence[Launch]) -> None:
+        """Let the queued jobs know of nodes that were excluded or cleared since the last tick."""
+        if not (self._chooser and launches):
+            return
+        excluded = hosts_to_avoid(launches[0].folder)
+        # How many of them a job can do without changes as other nodes go down and return.
+        is_due = next(self._polls) % _EXCLUSION_POLLS == 0 and bool(excluded)
+        if is_due or excluded != self._excluded:
+            cleared = [node for node in self._excluded if node not in excluded]
+            if self._chooser.avoid(launches, excluded, cleared):
+                self._excluded = excluded
+
+    def stop_surplus(self, progress: JobProgress, running: Sequence[Launch]) -> None:
+        """Stop the tasks of a complete job, which can only be duplicating work."""
+        if not running:
+            return
+        progress.complete_since = progress.complete_since or self._clock()
+        self._executor.nudge(running)
+        lease_seconds = running[0].asked.lease_seconds
+        if self._clock() > progress.complete_since + lease_seconds:  # they are unresponsive
+            self.cancel(running)
+
+    def check_heartbeats(self, progress: JobProgress, launch: Launch) -> bool:
+        """Cancel a launch whose heartbeats have expired with no task pending; return whether it lives."""
+        if launch.token in progress.presumed_dead:
+            return False
+        if self._obstacles.is_suspended(launch):
+            self._monitor.reset(launch.token)
+            return True
+        folder, lease_seconds = launch.folder, launch.asked.lease_seconds
+        left = functools.partial(self._executor.tasks_left, launch)
+        if self._monitor.is_alive(folder, launch.token, launch.num_tasks, lease_seconds, left):
+            return True
+        _log.warning("no task of launch %s sends heartbeats: its shards are given to another", launch.token)
+        progress.presumed_dead.add(launch.token)
+        if self._scheduler:
+            report_loss(folder, launch.token, "lost")
+        self.cancel([launch])
+        return False
+
+    def cancel_if_too_small(self, node: Node, progress: JobProgress, launch: Launch) -> None:
+        """Cancel a launch that was queued on a guess which the parents' outputs have proved too small."""
+        name = node.job.name
+        if launch.token in progress.outgrown or launch.allocation:
+            return
+        if need := self._sizer.falls_short(name, launch):
+            _log.warning("job %s is submitted again: its plan needs %s", name, need)
+            progress.outgrown.add(launch.token)
+            self.cancel([launch])
+
+    def track_ended(self, progress: JobProgress, live: set[str]) -> bool:
+        """Note when launches left the queue; return whether all have been gone for ``settle_seconds``."""
+        now = self._clock()
+        known = live - progress.presumed_dead
+        for launch in progress.launches:
+            if launch.token in known or launch.token in progress.classified:
+                progress.gone_since.pop(launch.token, None)
+            else:
+                progress.gone_since.setdefault(launch.token, now)
+        settle = self._executor.settle_seconds
+        return all(now - since >= settle for since in progress.gone_since.values())
+
+    def record_losses(self, node: Node, progress: JobProgress, live: set[str]) -> None:
+        """Classify the attempts of ended launches that recorded no outcome."""
+        for launch in progress.launches:
+            if launch.token in progress.classified or launch.token in live - progress.presumed_dead:
+                continue
+            if not is_classified(node.folder, launch.token):
+                if self._chooser and launch.token not in progress.excused:
+                    failed_hosts = functools.partial(self._chooser.failed_hosts, launch)
+                    blame_idle_launch(node.folder, launch.token, failed_hosts)
+                lost = classify_losses(
+                    node.folder, launch.token, self._executor.ends(launch), self.cap_resources(node)
+                )
+                if lost:
+                    counts = ", ".join(f"{count} {kind}" for kind, count in sorted(lost.items()))
+                    _log.warning("job %s, launch %s: attempts lost: %s", node.job.name, launch.token, counts)
+            progress.classified.add(launch.token)
+
+    def cap_resources(self, node: Node) -> Resources | None:
+        """Return a job's resources with their growth capped by the cluster; None without a scheduler."""
+        return self._adapter.bound_resources(self._sizer.place(node.job.name)) if self._scheduler else None
