@@ -23,6 +23,7 @@ from tokenmill.config.values import check_range
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.classifiers.encoder_loading import folder_of, load_encoder
 from tokenmill.data.classifiers.fasttext_model import FastTextModel, load_text_model
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
@@ -192,10 +193,10 @@ def _fit_head(
 ) -> Doubles:
     """Write the encoder with its fitted head; returns the scores of the held-out texts."""
     urls = [piece.url for piece in task.inputs("model")]
-    with encoder_files.folder_of(urls) as folder:
+    with folder_of(urls) as folder:
         _check_encoder_language(folder, training)
         options: dict[str, Any] = {"where": "inputs.model", "max_tokens": config.max_tokens}
-        model = encoder_files.load_encoder(folder, task.job.resources, new_head=True, **options)
+        model = load_encoder(folder, task.job.resources, new_head=True, **options)
     texts = [item.text for item in training] + heldout
     features = np.concatenate(
         [model.features(texts[at : at + _CHUNK]) for at in range(0, len(texts), _CHUNK)]
