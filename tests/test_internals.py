@@ -1,11 +1,15 @@
 """Without a private part of a library, results stay the same, or an error says what to install."""
 
 import ast
+import os
+import pickle
 import pkgutil
 import re
 import runpy
 import sys
+import tomllib
 import types
+import zipfile
 from pathlib import Path
 from unittest import mock
 
@@ -13,13 +17,25 @@ import pytest
 import torch
 
 from tokenmill import native
+from tokenmill.backends.pool import preload
 from tokenmill.base import internals
 from tokenmill.data.classifiers import fasttext_model
 from tokenmill.data.extraction import extractors
+from tokenmill.data.extraction.office.convert import office_extractor
+from tokenmill.data.formats import xlsx
+from tokenmill.data.inspect import search
+from tokenmill.datatrove import arguments as script_arguments
+from tokenmill.datatrove import ranks
 from tokenmill.errors import VersionError
+from tokenmill.evaluation.grading import program_runs
 from tokenmill.evaluation.harness import catalog, stored
+from tokenmill.executors import main_module
+from tokenmill.executors.exclusive import children
 from tokenmill.kernels import adamw, attention, attention_cuda, swiglu
 from tokenmill.kernels.matmuls import fp8
+from tokenmill.models import parameters
+from tokenmill.models.whole import published
+from tokenmill.native import cache, dependencies
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.parallel import collectives, linear, unit_passes
 from tokenmill.tokens.tokenizer import tokenizers_package
@@ -93,6 +109,7 @@ def test_the_installed_libraries_need_no_fallback(monkeypatch):
     monkeypatch.setattr(internals, "_verdicts", {})
     names = [f"numba.core.{name}" for name in native._CACHE_INTERNALS]
     names.extend(native.shortcuts.REPLACEMENTS)
+    names.extend(internals._NUM_PARAMETERS)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
         if "_internal(" not in source:
@@ -171,6 +188,55 @@ def test_numba_compiles_without_the_cache(take_away):
     assert kernel(21) == 42
 
 
+@pytest.mark.parametrize("name", ["caching.NullCache.load_overload", "compiler.CompileResult._reduce"])
+def test_the_cache_is_not_used_if_a_signature_has_changed(name, monkeypatch, caplog):
+    monkeypatch.setattr(internals, "_verdicts", {})
+    monkeypatch.setattr(f"numba.core.{name}", lambda self, sig, context, flags=None: None)
+    assert not isinstance(native._dispatcher(lambda value: value, {})._cache, ForkingCache)
+    assert name in caplog.text
+
+
+def test_a_kernel_that_numba_cannot_rebuild_counts_as_not_stored(monkeypatch, caplog):
+    monkeypatch.setattr(internals, "_verdicts", {})
+    numba = mock.MagicMock()
+    numba.core.compiler.CompileResult._rebuild = lambda context, parts, flags: "kernel"
+    files = cache.KernelFiles(numba, print)
+    files.read = lambda *_: pickle.dumps(([], ["part"]))
+    assert files.load_overload((), mock.MagicMock()) is None
+    assert "CompileResult" in caplog.text
+
+
+def test_no_kernel_is_stored_if_overloads_cannot_be_read():
+    make_template = pkgutil.resolve_name("numba.core.typing.templates:make_overload_template")
+    template = make_template(print, lambda: None, {}, True, "never")
+    del template._overload_func
+    templates = mock.Mock(functions=[template], attributes=[])
+    with pytest.raises(dependencies.UnknownDependencyError):
+        dependencies._read_registries(templates, mock.Mock(functions=[]), 1)
+
+
+def test_a_model_is_allocated_by_the_public_method(monkeypatch):
+    monkeypatch.setattr(internals, "_verdicts", {"torch.nn.Module._apply": False})
+    model = torch.nn.Linear(2, 2, device="meta")
+    parameters.allocate(model, torch.device("cpu"))
+    assert not model.weight.is_meta
+
+
+def test_a_task_leaves_its_exit_handlers_to_python(take_away, monkeypatch):
+    take_away("atexit._run_exitfuncs")
+    monkeypatch.setattr(preload, "choose_family", lambda job, has_gpus: "data")
+    monkeypatch.setattr(preload, "_is_small", lambda job: True)
+    monkeypatch.setattr(preload, "_name_custom_packages", lambda job: ())
+    with pytest.raises(SystemExit):
+        preload.exit_task(None, 0)
+
+
+def test_children_are_found_without_the_helpers_of_multiprocessing(take_away, caplog):
+    take_away("multiprocessing.forkserver._forkserver")
+    assert os.getpid() in children._list_spared()
+    assert "_forkserver is missing or has changed in Python 3" in caplog.text
+
+
 def test_trafilatura_extracts_without_its_patches(take_away, monkeypatch):
     take_away("trafilatura.xpaths")
     monkeypatch.setitem(sys.modules, "trafilatura.xpaths", None)
@@ -211,6 +277,7 @@ def emit_matrix():
 
 
 REQUIRED = {
+    "oxmsg.storage.Storage.from_ole": lambda: office_extractor(frozenset()),
     "torch.autograd.Variable._execution_engine": start_backward,
     "numba.np.arrayobj.populate_array": emit_matrix,
     "torch.utils._pytree.tree_unflatten": lambda: parameter_update._pytree.__wrapped__("tree_unflatten"),
@@ -231,7 +298,7 @@ def test_an_error_names_what_is_missing_and_the_pinned_release(name, take_away):
     take_away(name)
     with pytest.raises(VersionError, match=name) as caught:
         REQUIRED[name]()
-    pin = re.search(r"\w+==[\d.]+", caught.value.fix)[0].replace("_", "-")
+    pin = re.search(r"[\w-]+==[\d.]+", caught.value.fix)[0].replace("_", "-")
     assert pin in (Path(__file__).parents[1] / "constraints.txt").read_text().splitlines()
 
 
@@ -240,3 +307,58 @@ def test_tokenizers_without_trainers_name_the_release_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "tokenizers.trainers", None)
     with pytest.raises(VersionError, match="tokenizers==0"):
         tokenizers_package()
+
+
+OF_PYTHON = {
+    "atexit._run_exitfuncs": program_runs._read_driver.__wrapped__,
+    "multiprocessing.util._args_from_interpreter_flags": lambda: main_module._safe_path().__enter__(),
+}
+
+
+@pytest.mark.parametrize("name", OF_PYTHON)
+def test_an_error_names_a_python_that_has_the_part(name, take_away):
+    take_away(name)
+    with pytest.raises(VersionError, match=rf"(?s){name}.*python3\.11 -m venv"):
+        OF_PYTHON[name]()
+
+
+READERS = {
+    "_sbatch_args": script_arguments._read_flags,
+    "_run_for_rank": lambda executor: ranks._run_rank(executor, 0),
+    "_get_source": xlsx._read_merged_ranges,
+    "_keep_in_fp32_modules_strict": published._widen_tensors,
+}
+
+
+@pytest.mark.parametrize("attribute", READERS)
+def test_an_object_without_its_attribute_is_an_error(attribute, monkeypatch):
+    monkeypatch.setattr(script_arguments, "is_for_slurm", lambda executor: True)
+    with pytest.raises(VersionError, match=rf"(?s){attribute}.*install.*=="):
+        READERS[attribute](object())
+
+
+def test_an_override_that_submitit_would_not_call_is_an_error(take_away):
+    take_away("submitit.core.job_environment.JobEnvironment._handle_signals")
+    with pytest.raises(VersionError, match=r"(?s)_handle_signals.*submitit=="):
+        importing("mapping/submitit/call.py")()
+
+
+def test_an_index_without_a_list_of_segments_is_an_error(tmp_path):
+    with zipfile.ZipFile(tmp_path / "index", "w") as archive:
+        archive.writestr("tokenmill.json", '{"format": 2}')
+        archive.writestr("meta.json", '{"parts": []}')
+    with pytest.raises(VersionError, match="tantivy=="), search.open_index(str(tmp_path / "index")):
+        pass
+
+
+def test_private_names_that_ruff_cannot_see_are_listed_as_checked():
+    settings = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    checked = settings["tool"]["ruff"]["lint"]["flake8-self"]["extend-ignore-names"]
+    source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
+    by_text = re.findall(r'attr\(.*?, "(_[a-zA-Z]\w*)"', source)
+    by_text += re.findall(r'vars\(\w+\)(?:\[|\.get\()"(_[a-zA-Z]\w*)"', source)
+    imported = re.findall(
+        r"\n *(?:from|import)(?! tokenmill)(?: [\w., ]*)?(?<! as)[ .](_[a-zA-Z]\w*)", source
+    )
+    assert "_retry_connection" in by_text
+    assert {*by_text, *imported} - set(checked) == set()

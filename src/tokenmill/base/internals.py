@@ -1,14 +1,17 @@
 """Checks of the private parts of other libraries, which any of their releases may remove.
 
 Code that uses one asks ``has_internal`` first, and takes a public way if the answer is no. Where there is no
-safe way, ``require_internal`` raises an error that says what to install.
+safe way, ``require_internal`` raises an error that says what to install, as ``read_internal`` does for the
+attribute of an object. Ruff refuses a private name until pyproject.toml lists it as checked.
 
 >>> has_internal("os._exit")
 True
 """
 
 import importlib
+import inspect
 import logging
+import sys
 from typing import Any
 
 from tokenmill.base.installer import install_hint
@@ -17,14 +20,35 @@ from tokenmill.errors import VersionError
 __all__: list[str] = []
 
 TESTED_VERSIONS = {
+    "datatrove": "0.10.1",
     "lm_eval": "0.4.13",
     "numba": "0.68.1",
+    "openpyxl": "3.1.5",
+    "python-oxmsg": "0.0.2",
+    "submitit": "1.5.4",
+    "tantivy": "0.27.0",
     "tokenizers": "0.23.*",
     "torch": "2.13.0",
     "transformers": "5.23.*",
     "trackio": "0.47.*",
 }
 """A release that has all that is required of each library."""
+_TESTED_PYTHON = "3.11"
+_DISTRIBUTIONS = {"oxmsg": "python-oxmsg"}
+_NUM_PARAMETERS = {
+    "numba.core.base.BaseContext.refresh": 1,
+    "numba.core.caching.NullCache.load_overload": 3,
+    "numba.core.caching.NullCache.save_overload": 3,
+    "numba.core.codegen.CPUCodeLibrary._get_module_for_linking": 1,
+    "numba.core.codegen.CPUCodegen.magic_tuple": 1,
+    "numba.core.compiler.CompileResult._reduce": 1,
+    "numba.core.dispatcher.Dispatcher.get_call_template": 3,
+    "numba.core.runtime.rtsys.initialize": 1,
+    "numba.core.serialize.dumps": 1,
+    "oxmsg.properties.Properties": 2,
+    "oxmsg.storage.Storage.property_stream_bytes": 3,
+}
+"""Functions that count as missing if they have another number of parameters."""
 
 _log = logging.getLogger("tokenmill.internals")
 _verdicts: dict[str, bool] = {}
@@ -72,26 +96,44 @@ def require_internal(name: str, purpose: str) -> Any:
     return found
 
 
+def read_internal(owner: object, name: str, purpose: str) -> Any:
+    """Return the attribute of an object that the last part of a dotted name stands for.
+
+    Raises:
+        VersionError: the object does not have it.
+    """
+    try:
+        return getattr(owner, name.rpartition(".")[2])
+    except AttributeError:
+        raise missing_internal(name, purpose) from None
+
+
 def missing_internal(name: str, purpose: str) -> VersionError:
-    """Return the error for an internal of a library in ``TESTED_VERSIONS``."""
-    package = name.partition(".")[0]
+    """Return the error for an internal of Python, or of a library in ``TESTED_VERSIONS``."""
+    package = _name_distribution(name)
+    if package == "Python":
+        fix = f"install tokenmill into an environment made by: python{_TESTED_PYTHON} -m venv FOLDER"
+    else:
+        fix = install_hint(f"{package}=={TESTED_VERSIONS[package]}")
     return VersionError(
         f"this release of {package} lacks a part that tokenmill needs",
         where=purpose,
         expected=f"a release with {name}",
         got=_installed_release(name),
-        fix=install_hint(f"{package}=={TESTED_VERSIONS[package]}"),
+        fix=fix,
     )
 
 
 def _find(name: str) -> Any:
     path, *parts = name.split(".")
     try:
-        found = importlib.import_module(path)
+        found: Any = importlib.import_module(path)
         for part in parts:
             path = f"{path}.{part}"
             found = getattr(found, part) if hasattr(found, part) else importlib.import_module(path)
     except ImportError:
+        return None
+    if name in _NUM_PARAMETERS and len(inspect.signature(found).parameters) != _NUM_PARAMETERS[name]:
         return None
     return found
 
@@ -106,8 +148,15 @@ def _takes(operator: Any, names: list[str]) -> bool:
     return first == names and all(argument.has_default_value() for argument in declared[len(names) :])
 
 
-def _installed_release(name: str) -> str:
+def _name_distribution(name: str) -> str:
     package = name.partition(".")[0]
+    return "Python" if package in sys.stdlib_module_names else _DISTRIBUTIONS.get(package, package)
+
+
+def _installed_release(name: str) -> str:
+    package = _name_distribution(name)
+    if package == "Python":
+        return f"Python {sys.version.split()[0]}"
     metadata = importlib.import_module("importlib.metadata")  # it would slow the start of every command
     try:
         return f"{package} {metadata.version(package)}"

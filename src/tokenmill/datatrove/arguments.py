@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from tokenmill.base.internals import read_internal
 from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
 
@@ -59,7 +60,9 @@ def is_for_slurm(executor: Any) -> bool:
 
 def _read_flags(executor: Any) -> dict[str, str | bool]:
     """Datatrove writes a flag without a value for anything that is false."""
-    flags = getattr(executor, "_sbatch_args", {})
+    if not is_for_slurm(executor):
+        return {}
+    flags = read_internal(executor, "datatrove.SlurmPipelineExecutor._sbatch_args", "a script's sbatch_args")
     return {name: str(value) if value and value is not True else True for name, value in flags.items()}
 
 

@@ -29,6 +29,7 @@ from tokenmill.api.driving import RunMode
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function, print_warning
 from tokenmill.api.running import build_placement
+from tokenmill.base.internals import read_internal
 from tokenmill.config.values import missing_package
 from tokenmill.datatrove.arguments import find_stock_class, is_for_slurm
 from tokenmill.datatrove.ranks import list_ranks, speed_up_package_checks
@@ -131,7 +132,7 @@ class DatatroveScript:
             if not any(each.executor is other for each in run.stages):
                 self._await_other_machines(other)
             return
-        if not other._launched:
+        if not read_internal(other, "datatrove.LocalPipelineExecutor._launched", "an executor's depends"):
             self.run(other)
         while not self.options.manner.dry_run and (left := other.get_incomplete_ranks(skip_completed=True)):
             warn_once(f"waiting for {len(left):,} ranks of other machines in {other.logging_dir.path}")

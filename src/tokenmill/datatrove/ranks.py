@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.internals import read_internal
 from tokenmill.data.datatrove_blocks import preload_splitter, speed_up
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Task
@@ -129,8 +130,9 @@ def _flush_open_files() -> None:
 
 
 def _run_rank(executor: Any, rank: int) -> Any:
+    run_for_rank = read_internal(executor, "datatrove.PipelineExecutor._run_for_rank", "datatrove scripts")
     try:
-        return executor._run_for_rank(rank, local_rank=1)  # only local rank 0 prints more than errors
+        return run_for_rank(rank, local_rank=1)  # only local rank 0 prints more than errors
     except BaseException as error:
         # The steps before the failed one are suspended with open files. If they were collected later, they
         # would flush into what the retry has written.

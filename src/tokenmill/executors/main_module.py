@@ -14,6 +14,7 @@ from importlib.machinery import ModuleSpec
 from multiprocessing.process import BaseProcess
 
 from tokenmill.base.child_python import SAFE_PATH_FLAG
+from tokenmill.base.internals import require_internal
 
 __all__ = ["start_process", "without_main_module"]
 
@@ -39,7 +40,7 @@ def _safe_path() -> Iterator[None]:
     parent. multiprocessing has no public way to add a flag.
     """
     names = vars(multiprocessing.util)
-    own_flags = names["_args_from_interpreter_flags"]
+    own_flags = require_internal("multiprocessing.util._args_from_interpreter_flags", "worker processes")
     names["_args_from_interpreter_flags"] = lambda: [SAFE_PATH_FLAG, *own_flags()]
     try:
         yield

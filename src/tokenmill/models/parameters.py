@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from tokenmill.base.internals import has_internal
 from tokenmill.errors import InputError
 from tokenmill.kernels.random_normal import fill_normal
 from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
@@ -149,7 +150,10 @@ def fill_buffers(model: nn.Module, device: torch.device) -> None:
 
 def allocate(model: nn.Module, device: torch.device) -> None:
     """Give a model on the meta device uninitialised memory, as ``to_empty`` does."""
-    model._apply(lambda value: _allocate_like(value, device))  # type: ignore[no-untyped-call]
+    if has_internal("torch.nn.Module._apply"):
+        model._apply(lambda value: _allocate_like(value, device))  # type: ignore[no-untyped-call]
+    else:
+        model.to_empty(device=device)
 
 
 def _allocate_like(value: Tensor, device: torch.device) -> Tensor:

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from tokenmill.base.internals import warn_of_fallback
 from tokenmill.native import claims, dependencies, pending, stale
 from tokenmill.native.compiling import wait_for_other
 from tokenmill.native.dependencies import Description, UnknownDependencyError, hash_text
@@ -114,7 +115,12 @@ class KernelFiles:
             return None
         symbols, parts = pickle.loads(payload)  # noqa: S301 - from the installation or the user's folders
         _provide(symbols, target_context)
-        return self._numba.core.compiler.CompileResult._rebuild(target_context, *parts)
+        try:
+            return self._numba.core.compiler.CompileResult._rebuild(target_context, *parts)
+        except TypeError:  # its parameters may change along with ``_reduce``, so only a call can check them
+            warn_of_fallback("numba.core.compiler.CompileResult")
+            self.start_compiler(target_context)
+            return None
 
     def save_overload(self, sig: Any, data: Any) -> None:
         """Write a compiled kernel into the first folder that has room."""

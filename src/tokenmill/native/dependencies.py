@@ -182,7 +182,8 @@ class _Reader:
     def _read_definition(self, value: Any) -> object:
         name = f"{value.__module__}.{value.__qualname__}"
         if isinstance(value, enum.EnumMeta):
-            return name, self.read({key: member.value for key, member in vars(value)["_member_map_"].items()})
+            members: dict[str, enum.Enum] = dict(value.__members__)
+            return name, self.read({key: member.value for key, member in members.items()})
         if isinstance(value, type) and hasattr(value, "_field_defaults"):
             return name, self.read([getattr(value, "_fields", ()), value._field_defaults])
         if _is_library(value.__module__):
@@ -218,7 +219,7 @@ def _take_apart(value: Any) -> object:
         parts = (getattr(value, "__module__", None), repr(value))
     elif hasattr(kind, "__dataclass_fields__"):
         parts = (kind, [getattr(value, name) for name in kind.__dataclass_fields__])
-    elif package == "numba" and hasattr(value, "_dispatcher"):  # made by ``vectorize``
+    elif package == "numba" and hasattr(value, "_dispatcher") and hasattr(value, "_frozen"):  # ``vectorize``
         parts = (value._dispatcher, value.types if value._frozen else None)
     else:
         raise UnknownDependencyError(f"it uses an object of the class {kind.__module__}.{kind.__qualname__}")
@@ -255,11 +256,11 @@ def _list_extensions(function: Any, names: tuple[str, ...]) -> list[Any]:
 def _read_registries(templates: Any, lowerings: Any, count: int) -> list[tuple[Any, Any]]:
     """Return the implementations registered outside Numba; ``count`` grows with each registration."""
     found = [(key, implementation) for implementation, key, _ in lowerings.functions]
-    found += [
-        (getattr(template, "_attr", template.key), template._overload_func)
-        for template in (*templates.functions, *templates.attributes)
-        if hasattr(template, "_overload_func")
-    ]
+    for template in (*templates.functions, *templates.attributes):
+        if hasattr(template, "_overload_func"):
+            found.append((getattr(template, "_attr", template.key), template._overload_func))
+        elif template.__name__.startswith("OverloadTemplate_"):  # its edits would leave stale code in use
+            raise UnknownDependencyError("the overloads of this release of Numba have no _overload_func")
     plain = [(key, each) for key, each in found if isinstance(each, types.FunctionType)]
     # An intrinsic registers its code while it is compiled, and is read where it is called.
     return [(key, each) for key, each in plain if key is not each and not _is_library(each.__module__)]

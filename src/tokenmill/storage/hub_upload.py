@@ -347,6 +347,8 @@ class HubUpload(_Repository):
             return self._library.CommitOperationAdd(path, source)
         # The library keeps the state of a preupload only in memory, and its constructor may hash the source.
         addition = self._library.CommitOperationAdd(path, b"")
+        if not hasattr(addition, "_upload_mode"):
+            return self._library.CommitOperationAdd(path, source)
         addition.path_or_fileobj = source
         digest = bytes.fromhex(sent.sha256)
         addition.upload_info = self._library.lfs.UploadInfo(sha256=digest, size=sent.num_bytes, sample=b"")

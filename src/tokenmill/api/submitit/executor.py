@@ -14,9 +14,14 @@ from submitit.core.utils import DelayedSubmission, JobPaths
 from tokenmill.api.submitit.groups import CallGroup, gather, mark_pending
 from tokenmill.api.submitit.jobs import PooledJob
 from tokenmill.api.submitit.parameters import CallRequest, build_request, check_names, refuse
+from tokenmill.base.internals import read_internal, require_internal
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
+
+# If submitit no longer called these overrides, each call would become a SLURM job of its own.
+require_internal("submitit.SlurmExecutor._internal_process_submissions", "submitit's executors")
+require_internal("submitit.SlurmExecutor._internal_update_parameters", "submitit's executors")
 
 
 class PoolingExecutor(submitit.SlurmExecutor):
@@ -108,7 +113,7 @@ class AutoExecutor(submitit.AutoExecutor):
         self, folder: str | Path, cluster: str | None = None, *, site: str = "", **kwargs: Any
     ) -> None:
         super().__init__(folder, cluster or ("slurm" if site else None), **kwargs)
-        theirs = self._executor
+        theirs = read_internal(self, "submitit.AutoExecutor._executor", "submitit's executors")
         if type(theirs) is submitit.SlurmExecutor:
             ours = PoolingExecutor(
                 folder,

@@ -21,6 +21,7 @@ from tokenmill import storage
 from tokenmill.base import system
 from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import variables
+from tokenmill.base.internals import has_internal
 from tokenmill.config import values
 from tokenmill.executors.frozen.modules import list_code_names
 from tokenmill.listing.input_files import InputFile
@@ -77,7 +78,11 @@ def exit_task(job: Job, code: int) -> NoReturn:
     """
     uses_torch = "torch" in sys.modules and "torch" not in _inherited_modules  # spaCy imports it unasked
     is_data = choose_family(job, has_gpus=False) == "data" and not uses_torch
-    if not (is_data or _is_small(job)) or _name_custom_packages(job):
+    if (
+        not (is_data or _is_small(job))
+        or _name_custom_packages(job)
+        or not has_internal("atexit._run_exitfuncs")
+    ):
         sys.exit(code)
     atexit._run_exitfuncs()
     with contextlib.suppress(OSError):

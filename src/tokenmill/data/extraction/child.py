@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, BinaryIO
 
 from tokenmill.data.extraction.extractors import extractor_of
+from tokenmill.errors import VersionError
 
 __all__: list[str] = []
 
@@ -42,7 +43,7 @@ def main() -> None:
         extract = extractor_of(name, frozenset(filter(None, options.split(","))))
         with contextlib.suppress(ValueError):  # an administrator may have set a lower limit; macOS has none
             resource.setrlimit(resource.RLIMIT_DATA, (int(memory_bytes), int(memory_bytes)))
-    except ImportError as error:
+    except (ImportError, VersionError) as error:
         _answer(answers, MISSING, 0.0, str(error))
         return
     gc.freeze()

@@ -1,6 +1,5 @@
 """Shared parts of all readers: their config, their context, and the conversion of records to documents."""
 
-import codecs
 import functools
 import math
 from collections.abc import Mapping, Sequence
@@ -154,16 +153,14 @@ class ReaderConfig:
 
 def _check_encoding(name: str) -> None:
     try:
-        known = codecs.lookup(name)
-    except LookupError:
-        known = None
-    if known is None or not known._is_text_encoding:
+        "".encode(name)  # unlike a lookup, it refuses codecs that are not for text, such as hex
+    except (LookupError, UnicodeError):
         raise ConfigError(
             "unknown encoding",
             where="reader.encoding",
             expected="a name such as cp1252, cp1251, latin-1, shift_jis, gb18030, big5, euc-kr",
             got=name,
-        )
+        ) from None
 
 
 @dataclass(frozen=True, kw_only=True)

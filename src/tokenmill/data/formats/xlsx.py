@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO, NamedTuple
 from xml.parsers import expat
 
+from tokenmill.base.internals import read_internal
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.office.cells import (
     format_cell,
@@ -138,7 +139,8 @@ def _read_merged_ranges(sheet: Any) -> dict[int, list[_Range]]:
 
     parser = expat.ParserCreate()
     parser.StartElementHandler = on_element
-    with sheet._get_source() as file:
+    open_xml = read_internal(sheet, "openpyxl.ReadOnlyWorksheet._get_source", "merged cells of Excel files")
+    with open_xml() as file:
         parser.ParseFile(file)
     return ranges
 

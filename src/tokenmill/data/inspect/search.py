@@ -19,6 +19,7 @@ from typing import IO, Any, cast
 import orjson
 
 from tokenmill import storage
+from tokenmill.base.internals import missing_internal
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import ByteSink, Document, dump_metadata
 from tokenmill.data.groups import domain_of
@@ -173,6 +174,8 @@ def open_index(url: str, *others: str) -> Iterator[Path]:
     """
     with temporary_index_folder() as folder:
         lists = [_unpack(each, folder) for each in (url, *others)]
+        if not all("segments" in each for each in lists):
+            raise missing_internal(f"tantivy.Index that lists its segments in {_SEGMENTS}", url)
         segments = [segment for each in lists for segment in each["segments"]]
         (folder / _SEGMENTS).write_bytes(orjson.dumps(lists[0] | {"segments": segments}))
         yield folder

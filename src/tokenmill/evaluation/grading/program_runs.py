@@ -18,6 +18,7 @@ from decimal import Decimal, InvalidOperation
 from pathlib import Path
 from typing import Any
 
+from tokenmill.base.internals import require_internal
 from tokenmill.evaluation.grading import program_driver
 from tokenmill.evaluation.grading.program_tests import Assertions, Pairs, Script, Tests, read_call
 from tokenmill.evaluation.grading.programs import parse_code
@@ -49,6 +50,8 @@ def run_tests(programs: Sequence[tuple[str, Tests]], sandbox: Sandbox) -> list[P
 
 @functools.cache
 def _read_driver() -> str:
+    # The driver calls it, and an error in the sandbox would count as a wrong answer.
+    require_internal("atexit._run_exitfuncs", "tests of generated programs")
     return Path(program_driver.__file__).read_text(encoding="utf-8")
 
 

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from tokenmill.base.internals import missing_internal
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.harness.catalog import lm_eval, lm_eval_internal, package_folder
 from tokenmill.evaluation.harness.folder import HarnessItem
@@ -45,6 +46,8 @@ def restore_task(stored: Mapping[str, Any], rows: Sequence[Any], items: Sequence
             for number, (row, item) in enumerate(zip(rows, items, strict=True))
             for one in item.requests
         ]
+        if getattr(self, "instances", None) is not self._instances:
+            raise missing_internal("lm_eval.api.task.Task._instances", f"the task {name}")
 
     members = {
         "download": lambda *_, **__: None,

@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Iterator
 
 from tokenmill.base import system
+from tokenmill.base.internals import warn_of_fallback
 
 __all__: list[str] = []
 
@@ -77,8 +78,11 @@ def _list_spared() -> set[int | None]:
     if pool := sys.modules.get("multiprocessing.pool"):
         children = pool.get_context("spawn").active_children()
         spared |= {child.pid for child in children if child.daemon}
-    if tracker := sys.modules.get("multiprocessing.resource_tracker"):
-        spared.add(tracker._resource_tracker._pid)
-    if server := sys.modules.get("multiprocessing.forkserver"):
-        spared.add(server._forkserver._forkserver_pid)
+    try:
+        if tracker := sys.modules.get("multiprocessing.resource_tracker"):
+            spared.add(tracker._resource_tracker._pid)
+        if server := sys.modules.get("multiprocessing.forkserver"):
+            spared.add(server._forkserver._forkserver_pid)
+    except AttributeError as error:  # multiprocessing starts a killed helper again when it needs one
+        warn_of_fallback(f"multiprocessing.{error.name}")
     return spared

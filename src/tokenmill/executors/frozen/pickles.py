@@ -24,6 +24,7 @@ from typing import Any
 import cloudpickle
 
 from tokenmill.base.code_digests import MAIN
+from tokenmill.base.internals import read_internal
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.run_folder.jobs.job import Job
@@ -283,7 +284,7 @@ class Digester:
         kind = type(value)
         if kind.__module__ == "numba.core.registry" and hasattr(value, "py_func"):
             # The pickle of a Numba function has a random id.
-            has_fixed_types = not getattr(value, "_can_compile", True)
+            has_fixed_types = not read_internal(value, "numba.Dispatcher._can_compile", "a job's identity")
             signatures = list(map(str, value.nopython_signatures)) if has_fixed_types else []
             return [value.py_func, value.targetoptions, signatures]
         reducer = cloudpickle.Pickler.dispatch_table.get(kind)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
 from tokenmill.base.environment import variable
+from tokenmill.base.internals import has_internal
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
 from tokenmill.run_folder.jobs.job import TaskStopped
 
@@ -118,6 +119,9 @@ def leave_nccl(code: int, *, is_orderly: bool) -> None:
         with exit_after(_MAX_EXIT_SECONDS, code, "an exit handler"):
             sys.stdout.flush()
             sys.stderr.flush()
-            atexit._run_exitfuncs()  # they end child processes and remove temporary files
+            if has_internal("atexit._run_exitfuncs"):
+                atexit._run_exitfuncs()
+            else:
+                _log.warning("exit handlers are skipped, so child processes and temporary files may remain")
     finally:
         os._exit(code)

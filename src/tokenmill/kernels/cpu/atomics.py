@@ -12,6 +12,7 @@ __all__: list[str] = []
 _PURPOSE = "threads that share products"
 types, ir = optional("numba.core.types", _PURPOSE), optional("llvmlite.ir", _PURPOSE)
 cgutils = require_internal("numba.core.cgutils", _PURPOSE)
+require_internal("numba.core.cgutils.ValueStructProxy._getvalue", _PURPOSE)
 intrinsic: Callable[[Callable[..., Any]], Callable[..., Any]] = optional(
     "numba.extending", _PURPOSE
 ).intrinsic

@@ -22,9 +22,14 @@ from submitit.slurm.slurm import SlurmJobEnvironment
 
 from tokenmill.base import system
 from tokenmill.base.environment import set_variables, unset_variables, variable
+from tokenmill.base.internals import require_internal
 from tokenmill.mapping.submitit.items import TORCH_VARIABLES, keep_own_gpus
 
 __all__: list[str] = []
+
+# If submitit no longer called one of our overrides, a call would requeue the SLURM job that it shares.
+for _name in ("_env", "_handle_signals", "_requeue", "_usr_sig"):
+    require_internal(f"submitit.slurm.slurm.SlurmJobEnvironment.{_name}", "submitit's executors")
 
 REQUEUE_CODE = 144
 NO_REQUEUE_CODE = 145

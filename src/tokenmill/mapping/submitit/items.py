@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tokenmill.base.environment import set_variables, unset_variables, variable, variables
+from tokenmill.base.internals import read_internal
 from tokenmill.mapping.records import Codec
 from tokenmill.mapping.signals import handling_signals
 from tokenmill.storage.names import PICKLES
@@ -66,13 +67,14 @@ class ItemJobs:
         else:
             function = self._codec.loads(self._initial_state)
             call = sys.modules["submitit"].helpers.DelayedSubmission(function, item)
+        checkpoint = read_internal(call, "submitit.DelayedSubmission._checkpoint_function", "Checkpointable")
         pid = os.getpid()
 
         def save_and_exit(number: int, frame: object) -> None:
             for each in self._signals:  # SIGTERM may follow the notice at once
                 signal.signal(each, lambda *_: None)
             if os.getpid() == pid:  # the function's forks inherit the handler
-                continuation = call._checkpoint_function()
+                continuation = checkpoint()
                 if continuation is not None:
                     storage.write_atomic(url, self._codec.dumps(continuation))
             sys.exit(128 + number)

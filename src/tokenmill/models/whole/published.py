@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.base.installer import install_hint
+from tokenmill.base.internals import read_internal
 from tokenmill.errors import FormatError
 from tokenmill.kernels.attention import ScoreOptions
 from tokenmill.models.transformer_config import TransformerConfig
@@ -58,9 +59,10 @@ def build_published(
         content["rescale_every"] = 0
     config = config_class.from_dict(_without_dtypes(content))
     options = {"attn_implementation": implementation} if implementation else {}
+    from_config = read_internal(model_class, "transformers.PreTrainedModel._from_config", kind.model_type)
     # In bfloat16, the tensors that a family wants in float32 stand out.
     with torch.device("meta"), torch.inference_mode(mode=False):
-        model = model_class._from_config(config, dtype=torch.bfloat16, **options)
+        model = from_config(config, dtype=torch.bfloat16, **options)
         _widen_tensors(model)
     with torch.device("cpu"), torch.random.fork_rng(devices=[]), torch.inference_mode(mode=False):
         model.initialize_weights()  # as from_pretrained does; it skips the tensors that are marked as loaded
@@ -109,7 +111,9 @@ def _without_dtypes(content: Any) -> Any:
 
 def _widen_tensors(model: Any) -> None:
     """Turn all floats to float32, list those that must stay so in ``exact``, and allocate the constants."""
-    strict = [each.replace("*", ".*") for each in model._keep_in_fp32_modules_strict or ()]
+    name = "transformers.PreTrainedModel._keep_in_fp32_modules_strict"
+    patterns = read_internal(model, name, type(model).__name__)
+    strict = [each.replace("*", ".*") for each in patterns or ()]
     places = [(place, place.value.dtype) for place in list_places(model)]
     for place, dtype in places:
         value = place.value

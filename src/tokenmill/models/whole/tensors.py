@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from tokenmill.base.internals import read_internal, require_internal
 from tokenmill.checkpoint.index import STORED_DTYPES
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import DimSlice
@@ -26,6 +27,19 @@ __all__: list[str] = []
 
 EMBED = "embed.weight"
 HEAD = "head.weight"
+
+# The modules of this folder all work on these tables and attributes, for which torch has no public way.
+for _attribute in (
+    "_parameters",
+    "_buffers",
+    "_modules",
+    "_non_persistent_buffers_set",
+    "_forward_hooks",
+    "_forward_pre_hooks",
+):
+    read_internal(nn.Module(), f"torch.nn.Module.{_attribute}", "whole models")
+for _attribute in ("_base", "_backward_hooks", "_post_accumulate_grad_hooks"):
+    require_internal(f"torch.Tensor.{_attribute}", "whole models")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
+from tokenmill.base.internals import require_internal
 from tokenmill.parallel.sharded_weights import shards_of
 from tokenmill.training.parallel_model import ParallelModel
 
@@ -58,6 +59,8 @@ class WeightGuard:
         of_rows = _fingerprints(rows)
         # A sharded parameter is a placeholder, which ``rows`` do not see; any parameter may get new memory.
         is_sharded = any(map(shards_of, self._model.chunks))
+        if is_sharded:
+            require_internal("torch.Tensor._version", "the check that custom code leaves the weights alone")
         return {
             name: (of_rows.get(name), each.data_ptr(), each._version if is_sharded else 0)
             for name, each in self._parameters().items()

@@ -5,6 +5,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from tokenmill.base.internals import require_internal
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.documents import OLE_SIGNATURE, convert_document
@@ -14,15 +15,30 @@ from tokenmill.native import optional
 
 __all__: list[str] = []
 
+_OXMSG_INTERNALS = (
+    "domain.encodings.encoding_from_codepage",
+    "domain.model.UnrecognizedCodePageError",
+    "domain.model.UnsupportedEncodingError",
+    "properties.Properties",
+    "properties.Properties.int_prop_value",
+    "storage.Storage.from_ole",
+    "storage.Storage.iter_attachment_storages",
+    "storage.Storage.property_stream_bytes",
+)
+"""Parts of the inner modules of oxmsg that ``mail`` uses."""
+
 
 def office_extractor(options: frozenset[str]) -> Callable[[bytes], str]:
     """Return a function from ``KIND:CONTENT`` to JSON: a format, text and attachments, or a reason.
 
     Raises:
         MissingExtraError: a library is not installed; later on, that would pass for a damaged file.
+        VersionError: oxmsg has changed, which would pass for one too.
     """
     for library in ("anydoc", "oxmsg", "compressed_rtf", "openpyxl"):
         optional(library, "reading office documents and e-mail")
+    for name in _OXMSG_INTERNALS:
+        require_internal(f"oxmsg.{name}", "reading Outlook messages")
     max_bytes = int(dict(option.partition("=")[::2] for option in options)["max_bytes"])
 
     def extract(request: bytes) -> str:
