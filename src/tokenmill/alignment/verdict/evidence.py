@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 from tokenmill.alignment.verdict.chance import Chance
-from tokenmill.alignment.verdict.scores import CONFIDENCE, PREFERENCE, RIGHT, Change, Scores, compare
+from tokenmill.alignment.verdict.scores import CONFIDENCE, PREFERENCE, RIGHT, ScoreChange, Scores, compare
 
 __all__: list[str] = []
 
@@ -78,7 +78,7 @@ class TuningEvidence:
         """
         return 1 - (1 - CONFIDENCE) / self.num_candidates
 
-    def change(self, metric: str = "") -> Change | None:
+    def change(self, metric: str = "") -> ScoreChange | None:
         """Return the change on the held-out rows from step 0 to the result; by default the method's own."""
         if metric == RIGHT:
             before = self.first.right if self.first else None
@@ -92,19 +92,19 @@ class TuningEvidence:
         # Step 0 is then compared with itself, which leaves nothing to estimate.
         return replace(change, interval=None) if change and self.discarded else change
 
-    def main_change(self) -> Change | None:
+    def main_change(self) -> ScoreChange | None:
         """Return the change of the metric that is nearest to the task."""
         metric = self.measurements[0].metric if 0 in self.measurements else "loss"
         if metric == "accuracy" and not self.is_reward_model:
             metric = "loss"  # DPO's accuracy counts the slightest move away from the reference as a win
         return self.change(RIGHT) or self.change(PREFERENCE) or self.change(metric)
 
-    def list_changes(self) -> dict[str, Change]:
+    def list_changes(self) -> dict[str, ScoreChange]:
         """Return the change of each held-out metric, by its name."""
         metrics = sorted(self.measurements[0].values) if 0 in self.measurements else []
         return {metric: change for metric in (RIGHT, *metrics) if (change := self.change(metric))}
 
-    def general_change(self) -> Change | None:
+    def general_change(self) -> ScoreChange | None:
         """Return the change on the general texts."""
         if self.first is None or self.first.general is None or self.final.general is None:
             return None

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Literal
 
 from tokenmill.alignment.verdict.evidence import TuningEvidence
-from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, RIGHT, Change, Scores, compare
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, RIGHT, ScoreChange, Scores, compare
 
 __all__: list[str] = []
 
@@ -33,7 +33,7 @@ _MAX_LEAKED_SHARE = 0.05
 """Of the held-out rows, where the part of the gain that they explain is unknown."""
 
 
-def decide(evidence: TuningEvidence) -> tuple[Outcome, Change | None]:
+def decide(evidence: TuningEvidence) -> tuple[Outcome, ScoreChange | None]:
     """Return the outcome, and the change that it is about."""
     change = evidence.main_change()
     if change is None:
@@ -53,7 +53,7 @@ def decide(evidence: TuningEvidence) -> tuple[Outcome, Change | None]:
     return outcome, change
 
 
-def _classify_gain(evidence: TuningEvidence, change: Change) -> Outcome:
+def _classify_gain(evidence: TuningEvidence, change: ScoreChange) -> Outcome:
     if change.metric == RIGHT:
         assert evidence.final.chance is not None
         return "better" if evidence.final.chance.is_beaten(evidence.confidence) else "format_only"
@@ -85,7 +85,7 @@ def find_learned_term(evidence: TuningEvidence) -> str:
     return ""
 
 
-def _has_objection(evidence: TuningEvidence, change: Change) -> bool:
+def _has_objection(evidence: TuningEvidence, change: ScoreChange) -> bool:
     chosen = replace(evidence, num_candidates=1).change(CHOSEN_LOSS)
     if has_collapsed(chosen) or (change.metric != RIGHT and has_costly_rise(chosen)):
         return True
@@ -99,18 +99,18 @@ def _has_objection(evidence: TuningEvidence, change: Change) -> bool:
     return leaked_share > _MAX_LEAKED_SHARE
 
 
-def find_fallen_term(evidence: TuningEvidence) -> Change | None:
+def find_fallen_term(evidence: TuningEvidence) -> ScoreChange | None:
     """Return the change of a term of the reward that checks the task and has clearly fallen."""
     changes = map(replace(evidence, num_candidates=1).change, evidence.task_terms)
     return next((each for each in changes if each and each.effect < 0), None)
 
 
-def has_costly_rise(loss: Change | None) -> bool:
+def has_costly_rise(loss: ScoreChange | None) -> bool:
     """Return whether a loss has risen by more than a little; a doubt needs no proof."""
     return loss is not None and loss.after - loss.before > max(_COSTLY_RISE * loss.before, loss.min_effect)
 
 
-def has_collapsed(loss: Change | None) -> bool:
+def has_collapsed(loss: ScoreChange | None) -> bool:
     """Return whether a loss has clearly risen so far that the model no longer writes these answers."""
     return loss is not None and loss.direction < 0 and loss.after - loss.before > _COLLAPSE_NATS
 

@@ -64,7 +64,7 @@ class Scores:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Change:
+class ScoreChange:
     """A metric in two measurements of the same rows."""
 
     metric: str
@@ -96,7 +96,9 @@ class Change:
         return 1 if has_fallen == (self.metric in LOWER_IS_BETTER) else -1
 
 
-def compare(before: Scores, after: Scores, metric: str = "", confidence: float = CONFIDENCE) -> Change | None:
+def compare(
+    before: Scores, after: Scores, metric: str = "", confidence: float = CONFIDENCE
+) -> ScoreChange | None:
     """Return the change over the rows that have a value in both; None if there are none.
 
     >>> def losses(*values):
@@ -134,7 +136,7 @@ def compare(before: Scores, after: Scores, metric: str = "", confidence: float =
     else:
         win = max(abs(new - old) for old, new, _, _ in rows) or span
         interval = _estimate_count_interval(list(changes.values()), list(totals.values()), win, confidence)
-    return Change(
+    return ScoreChange(
         metric=metric,
         before=old_mean,
         after=new_mean,

@@ -7,7 +7,7 @@ from tokenmill.alignment.examples import PROMPT_SETTINGS
 from tokenmill.alignment.verdict.assessor import Subject
 from tokenmill.alignment.verdict.evidence import TuningEvidence
 from tokenmill.alignment.verdict.outcome import decide
-from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, Change
+from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, ScoreChange
 from tokenmill.alignment.verdict.wording import (
     describe_details,
     describe_outcome,
@@ -67,7 +67,7 @@ def list_earlier_options(task: Task, options: Mapping[str, Any]) -> dict[str, An
     return {f"{each.key} up to step {each.step}": each.old for each in changes if each.key in options}
 
 
-def _record_change(change: Change) -> dict[str, Any]:
+def _record_change(change: ScoreChange) -> dict[str, Any]:
     record = {name: getattr(change, name) for name in ("metric", "before", "after", "num_rows")}
     return record | ({"interval": list(change.shown_interval)} if change.shown_interval else {})
 
@@ -117,7 +117,7 @@ def report_verdict(task: Task, evidence: TuningEvidence) -> None:
     sentences = [*describe_outcome(evidence), *describe_details(evidence)]
     task.log.info("%s", " ".join(sentences))
     task.report.note(f"{VERDICT_TITLE}{name}", *sentences)
-    changes: dict[str, Change | None] = {
+    changes: dict[str, ScoreChange | None] = {
         _label(metric, evidence): change for metric, change in evidence.list_changes().items()
     }
     changes["loss on general texts"] = evidence.general_change()

@@ -17,7 +17,7 @@ from tokenmill.alignment.verdict.scores import (
     MIN_QUESTIONS,
     PREFERENCE,
     RIGHT,
-    Change,
+    ScoreChange,
     Scores,
     compare,
 )
@@ -131,7 +131,7 @@ def _advise_more_rows(evidence: TuningEvidence) -> str:
     return f"Add rows, or hold out more of them: --validation-share {_ADVISED_SHARE}"
 
 
-def format_interval(change: Change) -> str:
+def format_interval(change: ScoreChange) -> str:
     """Return the interval of a change, or a dash."""
     interval = change.shown_interval
     return "-" if interval is None else f"{interval[0]:+.3g} to {interval[1]:+.3g}"
@@ -166,7 +166,7 @@ def _explain_absence(evidence: TuningEvidence) -> str:
     return "Unknown: no held-out row was measured, so nothing shows whether the training helped."
 
 
-def _format_figures(change: Change) -> str:
+def _format_figures(change: ScoreChange) -> str:
     rows = counted(change.num_rows, "held-out row" if change.metric == RIGHT else "row")
     if change.num_questions < change.num_rows:
         rows += f" in {counted(change.num_questions, 'group')} of similar questions"
@@ -177,7 +177,7 @@ def _format_figures(change: Change) -> str:
     return f"the held-out {name} went from {change.before:.3g} to {change.after:.3g} on {rows}"
 
 
-def _describe_change(outcome: Outcome, change: Change) -> str:
+def _describe_change(outcome: Outcome, change: ScoreChange) -> str:
     figures = _format_figures(change)
     if change.interval is None:
         return f"Too few rows to tell: {figures}, and a verdict needs {MIN_QUESTIONS} different ones."
@@ -195,7 +195,7 @@ def _describe_change(outcome: Outcome, change: Change) -> str:
     return f"{heading}: {figures} (95 % interval of the change: {interval}){size}."
 
 
-def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: Change) -> str:
+def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: ScoreChange) -> str:
     """Say whether a gain is more than what a model can learn without reading the questions."""
     if change.metric == "loss":
         return _describe_dependence(evidence)
@@ -218,7 +218,7 @@ def _describe_gain(evidence: TuningEvidence, outcome: Outcome, change: Change) -
     return f"The gain is more than format: {figures}."
 
 
-def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change) -> dict[str, str]:
+def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: ScoreChange) -> dict[str, str]:
     found = {}
     if outcome == "proxy_gain":
         found["not_scored"] = _explain_proxy(evidence, change)
@@ -248,7 +248,7 @@ def _list_objections(evidence: TuningEvidence, outcome: Outcome, change: Change)
     return found
 
 
-def _explain_proxy(evidence: TuningEvidence, change: Change) -> str:
+def _explain_proxy(evidence: TuningEvidence, change: ScoreChange) -> str:
     if change.metric in (PREFERENCE, "accuracy"):
         return "That is not clearly above the 0.5 of guessing."
     if untested := list_untested_terms(evidence):
@@ -311,7 +311,7 @@ def _subtract(own: Scores, swapped: Scores) -> Scores:
     return Scores(values={"loss": gaps}, metric="loss", weights=own.weights, questions=own.questions)
 
 
-def _describe_cost(change: Change | None) -> str:
+def _describe_cost(change: ScoreChange | None) -> str:
     if change is None:
         return ""
     figures = f"the loss on {change.num_rows} short general texts went from {change.before:.3g} to "
