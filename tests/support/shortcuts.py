@@ -68,6 +68,6 @@ def no_refreshing_of_local_folders(request):
             refresh(path, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        if not request.node.nodeid.startswith(("tests/object_store/", "tests/test_storage.py")):
+        if not request.node.nodeid.startswith("tests/storage/"):
             patch.setattr(lookup, "refresh", refresh_if_nfs_is_imitated)
         yield

@@ -63,7 +63,7 @@ def test_no_other_module_writes_such_a_command():
 
 
 def test_the_readme_leaves_out_what_only_code_needs_and_hints_name_its_extra() -> None:
-    root = Path(__file__).parents[1]
+    root = Path(__file__).parents[2]
     extras = tomllib.loads((root / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 
     def packages(extra: str) -> set[str]:

@@ -15,7 +15,7 @@ from tokenmill import recipes
 from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError, MissingExtraError
 
-CONFIGS = Path(__file__).parents[1] / "configs"
+CONFIGS = Path(__file__).parents[2] / "configs"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -299,7 +299,7 @@ def test_an_error_names_what_is_missing_and_the_pinned_release(name, take_away):
     with pytest.raises(VersionError, match=name) as caught:
         REQUIRED[name]()
     pin = re.search(r"[\w-]+==[\d.]+", caught.value.fix)[0].replace("_", "-")
-    assert pin in (Path(__file__).parents[1] / "constraints.txt").read_text().splitlines()
+    assert pin in (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
 
 
 def test_tokenizers_without_trainers_name_the_release_to_install(monkeypatch):
@@ -352,7 +352,7 @@ def test_an_index_without_a_list_of_segments_is_an_error(tmp_path):
 
 
 def test_private_names_that_ruff_cannot_see_are_listed_as_checked():
-    settings = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    settings = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
     checked = settings["tool"]["ruff"]["lint"]["flake8-self"]["extend-ignore-names"]
     source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
     by_text = re.findall(r'attr\(.*?, "(_[a-zA-Z]\w*)"', source)
