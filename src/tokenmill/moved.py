@@ -34,6 +34,10 @@ MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
 """The new name of each module that has moved, by its old name."""
 _FOLDERS = {old.rpartition(".")[0] for old in MODULES} - {"tokenmill"}
 """The packages that modules have left; some of them exist no more."""
+_FIRST_MOVE_SINCE_DIGESTS = "tokenmill.system"
+"""Stored digests have the new names of the modules above this row, so add further modules below it."""
+_ONCE_THEIR_FOLDERS = ("tokenmill.config.yaml_values", "tokenmill.checkpoint.tensor_files")
+"""The modules that stored digests know by the name of their folder."""
 
 
 def _current(module: str) -> str:
@@ -68,6 +72,16 @@ def first_name(entry: str) -> str:
         if new in (module, f"{module}:{function}"):
             return first_name(old.replace(":", ".") if ":" in old else f"{old}.{function}")
     return entry
+
+
+@functools.cache
+def name_in_digests(module: str) -> str:
+    """Return the name under which a module enters the digest of a user's object, which no move may change."""
+    moves = list(MODULES.items())
+    for old, new in moves[list(MODULES).index(_FIRST_MOVE_SINCE_DIGESTS) :]:
+        if new == module:
+            return name_in_digests(old)
+    return module.rpartition(".")[0] if module in _ONCE_THEIR_FOLDERS else module
 
 
 def current_name(dotted: str) -> str:

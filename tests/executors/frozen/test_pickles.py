@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import pkgutil
 import subprocess
 import sys
 import threading
@@ -155,3 +156,16 @@ def test_the_error_names_the_variable_that_cannot_be_pickled():
     lock = threading.Lock()
     with pytest.raises(ConfigError, match="variable lock of"):
         pickle_value(lambda: lock, "test")
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [
+        ("paths", "5c562aab2a93b54b3223dc030265fb84"),
+        ("config:load_yaml", "dc7a0265a11c10b59271ab0c0f9347c9"),
+        ("storage:FileInfo", "54ade68463bea27cfbb9640e20e04dac"),
+        ("html.units", "e437bc933d05eee26c46254fa2955317"),
+    ],
+)
+def test_a_move_of_a_module_of_tokenmill_keeps_the_digest(name, stored):
+    assert Digester().digest(pkgutil.resolve_name(f"tokenmill.{name}")).hex() == stored

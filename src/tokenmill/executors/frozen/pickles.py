@@ -27,6 +27,7 @@ from tokenmill.base.code_digests import MAIN
 from tokenmill.base.internals import read_internal
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.moved import name_in_digests
 from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
@@ -292,7 +293,7 @@ class Digester:
         if isinstance(reduced, str):
             module = getattr(value, "__module__", None) or kind.__module__
             self._modules.add(module)
-            return [module, reduced]
+            return [name_in_digests(module), reduced]
         return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
 
     def _list_code_parts(self, value: Any) -> Iterable[Any]:
@@ -304,12 +305,12 @@ class Digester:
         if isinstance(value, types.ModuleType):
             self._modules.add(value.__name__)
             if value.__name__ in sys.modules:
-                return [value.__name__]
+                return [name_in_digests(value.__name__)]
             return [pair for pair in vars(value).items() if not pair[0].startswith("__")]
         name = (value.__module__, value.__qualname__)
         self._modules.add(str(value.__module__))
         if _is_importable(value):
-            return name
+            return (name_in_digests(value.__module__), value.__qualname__)
         if not isinstance(value, type):
             return [name, *self._list_function_parts(value)]
         own = {key: each for key, each in sorted(vars(value).items()) if key not in _CLASS_ACCIDENTS}
