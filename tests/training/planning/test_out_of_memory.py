@@ -66,7 +66,7 @@ def attempt(request, allocator, monkeypatch, tmp_path, caplog):
 
     def tune(world, parallel):
         source = SimpleNamespace(state=SimpleNamespace(model=values.plain(MODEL)))
-        monkeypatch.setattr(session.checkpoint, "open_pieces", lambda _: source)
+        monkeypatch.setattr(session.tensor_files, "open_pieces", lambda _: source)
         monkeypatch.setattr(session, "load_dated_tokenizer", lambda _, **__: None)
         monkeypatch.setattr(session, "max_tokens_of", lambda _: 2048)
         monkeypatch.setattr(session, "choose_task_device", lambda *_: world.device)
