@@ -19,6 +19,7 @@ NEEDS = {
     "browser": "Chromium and Playwright",
     "package": "the package {}",
     "program": "the program {}",
+    "server": "the server {}, which .ci/run --servers installs",
     "hub": "{} from the Hub, and no --offline",
     "network": "the indexes of pip and apt, and no --offline",
     "peer": "--peers FOLDER with {}",
@@ -49,6 +50,7 @@ def is_met(need, config):
         "browser": _has_browser,
         "package": lambda: _has_package(name),
         "program": lambda: _has_program(name),
+        "server": (SERVERS / name).exists,
         "hub": lambda: is_online and _has_model(name, config),
         "network": lambda: is_online,
         "peer": lambda: peers is not None and (peers / name).exists(),
@@ -61,7 +63,7 @@ def _succeeds(*command, **options):
 
 
 def _has_program(name):
-    return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:{SERVERS}") is not None
+    return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin") is not None
 
 
 def _has_package(name):
