@@ -39,7 +39,7 @@ from tokenmill.native import cache, dependencies
 from tokenmill.native.compiling import ForkingCache
 from tokenmill.parallel import collectives, linear, unit_passes
 from tokenmill.tokens.tokenizer import tokenizers_package
-from tokenmill.training import compute_settings, recompute
+from tokenmill.training import recompute, torch_setup
 from tokenmill.training.optimization import clipping, parameter_update
 from tokenmill.training.tracking import clients
 
@@ -144,7 +144,7 @@ def test_recomputation_saves_the_operators_that_exist(take_away):
 
 def test_the_allocator_keeps_its_settings(take_away):
     take_away("torch._C._accelerator_setAllocatorSettings")
-    compute_settings.allow_varying_sizes(torch.device("cuda"))
+    torch_setup.allow_varying_sizes(torch.device("cuda"))
 
 
 def test_a_gradient_is_left_to_autograd(take_away):
