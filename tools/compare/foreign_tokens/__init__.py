@@ -1,0 +1,1 @@
+"""The program ``python -m tools.compare.foreign_tokens`` and its parts."""
