@@ -200,7 +200,7 @@ def _make_names_unique(blocks: Sequence[Block]) -> None:
 
 
 def _open_account(task: Task, reader: ReaderConfig, *, selects_rows: bool) -> Account:
-    """Return the reader's ``Account``, which has its settings for this job and counts what it reads."""
+    """Return the reader's tally of read, skipped and broken records, which also carries its settings."""
     account = account_of(task)
     if selects_rows:
         account.row_mode = choose_row_mode(task, reader)
@@ -232,7 +232,8 @@ def _is_read_once(task: Task, input_name: str) -> bool:
     if task.num_shards == 1:
         return True
     sharding = task.job.sharding
-    if sharding.mode != "pieces" or sharding.each:  # these give several shards the same files
+    # Several shards get the same files in other modes, or if `each` repeats them for an input's folders.
+    if sharding.mode != "pieces" or sharding.each:
         return False
     return sharding.over == input_name or len(task.job.inputs) == 1  # whether this input is the one split
 

@@ -97,10 +97,10 @@ def _answer_local_share(
     ranks = backend.team
     chunk_size = _CHUNK * ranks.num_replicas
     progress = _Progress(task, backend, questions, num_reused)
-    # An endpoint may refuse a certain share of the whole job's questions. To fail early, estimate their
-    # number: if questions are dealt out in turn, each other shard has at most one more than this shard.
+    # The job fails if an endpoint refuses too large a share of all its questions. This shard knows only its
+    # own, so it uses an upper bound: if they are dealt out in turn, each other shard has at most one more.
     num_in_shard = num_reused + len(questions)
-    max_in_job = num_in_shard + (task.num_shards - 1) * (num_in_shard + 1)
+    max_job_questions = num_in_shard + (task.num_shards - 1) * (num_in_shard + 1)
 
     records: list[Record] = []
     refused: list[Record] = []
@@ -113,7 +113,7 @@ def _answer_local_share(
                 journal.add(record)
             if "refusal" in record:
                 refused.append(record)
-                check_refusals(refused, max_in_job, backend.writing.max_refused_share)
+                check_refusals(refused, max_job_questions, backend.writing.max_refused_share)
         num_answered = num_reused + start + len(chunk)
         task.log.info("%d of %d answered", num_answered, num_in_shard)
         should_stop = ranks.any_rank(task.stop_requested())  # a collective, so that all ranks stop together

@@ -12,8 +12,9 @@ means that a bad document is suspected, so the shard starts again in order to fi
 
 An exclusive job writes outside the run folder, so two attempts at a shard must never overlap.
 
-``ShardWorker`` attempts and retries shards, and ``_ArrayTask`` adds the leases and step 3. The workers of a
-pool use only ``ShardWorker``, because the pool holds their leases and watches the other tasks.
+Start at ``work_array``. ``ShardWorker`` attempts and retries shards, and ``_ArrayTask`` adds the leases and
+step 3. A pool is a process that runs many workers on one node. Its workers use only ``ShardWorker``, because
+the pool holds their leases and watches the other tasks.
 """
 
 import contextlib
@@ -24,7 +25,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from tokenmill.executors.attempt import TaskPosition, new_record, run_watched
 from tokenmill.executors.documents.attempts import list_search_notes, needs_isolation
@@ -52,6 +53,7 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.document_faults import resume_search
 from tokenmill.run_folder.task.document_watch import DocumentWatch
 
+# Only these constants are released names. The functions and classes are internal.
 __all__ = [
     "MANY_TASKS",
     "MAX_LEASE_CONFLICTS",
@@ -120,7 +122,7 @@ class ShardWorker:
         self._num_disk_full_in_a_row = 0
         self._is_node_faulty = False
         self._attempted: set[int] = set()
-        """Shards with earlier attempts by any task. Knowing them saves a listing for every other shard."""
+        """Shards that some task is known to have attempted. Only their earlier records are looked up."""
 
     def _work_through(self, take: Callable[[], Shard | None]) -> None:
         """Do steps 1 and 2. ``take`` returns the next free shard, or None if there is none."""
@@ -200,26 +202,22 @@ class ShardWorker:
     def _attempt(self, shard: Shard, num_alive: int) -> str:
         """Make one attempt at a shard, and return its outcome."""
         folder = self._folder
-        resources = folder.job.resources
         earlier = folder.read_shard_attempts(shard.index) if shard.index in self._attempted else []
         self._attempted.add(shard.index)
         self._kill_children(shard, earlier)
         record = new_record(folder, shard, self._place, len(earlier))
 
-        # The watch tracks the current document, and skips those that earlier attempts found to be bad.
-        # A document is blamed for a lack of memory only once a retry cannot get more memory.
-        is_at_cap = AttemptRecord(record).memory_bytes >= memory_cap(resources)
-        search = resume_search(list_search_notes(earlier), folder.plan_inputs, resources.max_lost)
-        watch = DocumentWatch(search=search, is_at_memory_cap=is_at_cap)
-
-        # After a crash, use a child process, so that this task survives and learns the document at fault.
+        # A retry after running out of memory gets more, up to a cap. Only then is a document suspected.
+        is_at_cap = AttemptRecord(record).memory_bytes >= memory_cap(folder.job.resources)
+        watch = self._build_watch(earlier, is_at_memory_cap=is_at_cap)
         has_crashed = needs_isolation(earlier, num_alive=num_alive, is_at_memory_cap=is_at_cap)
         if has_crashed and can_isolate(folder.job, self._place):
-            outcome = run_isolated(folder, shard, self._place, self._stop, record=record, watch=watch)
-            if outcome != "done":  # that process has no guard, and the retry may be on another node
-                self._kill_children(shard, [AttemptRecord(record)])
-            return outcome
+            return self._run_in_child(shard, record, watch)
+        return self._run_here(shard, record, watch)
 
+    def _run_here(self, shard: Shard, record: dict[str, Any], watch: DocumentWatch) -> str:
+        """Run an attempt in this process, which is the usual case."""
+        folder = self._folder
         stop = self._stop.requested
         outcome = run_watched(folder, shard, self._place, stop, self._heartbeat, record=record, watch=watch)
         if outcome == "error" and self._stop.is_terminated() and folder.job.kind.is_custom_code:
@@ -228,6 +226,19 @@ class ShardWorker:
             folder.write_attempt(record)
             return "stopped"
         return outcome
+
+    def _run_in_child(self, shard: Shard, record: dict[str, Any], watch: DocumentWatch) -> str:
+        """Run an attempt in a child process, so that this task survives a crash and learns its document."""
+        outcome = run_isolated(self._folder, shard, self._place, self._stop, record=record, watch=watch)
+        if outcome != "done":  # that process has no guard, and the retry may be on another node
+            self._kill_children(shard, [AttemptRecord(record)])
+        return outcome
+
+    def _build_watch(self, earlier: Sequence[AttemptRecord], *, is_at_memory_cap: bool) -> DocumentWatch:
+        """Return a watch that tracks the current document, and skips those found bad by earlier attempts."""
+        notes = list_search_notes(earlier)
+        search = resume_search(notes, self._folder.plan_inputs, self._folder.job.resources.max_lost)
+        return DocumentWatch(search=search, is_at_memory_cap=is_at_memory_cap)
 
     def _kill_children(self, shard: Shard, attempts: Sequence[AttemptRecord]) -> None:
         """In an exclusive job, kill the processes that these attempts have left running on this node."""
@@ -280,6 +291,7 @@ class _ArrayTask(ShardWorker):
         super().__init__(folder, place, stop, heartbeat)
         self._shard_leases = ShardLeases(folder, place)
         self._holder = {"task": place.index, "pid": os.getpid()}
+        self._own_shards: set[int] = set()  # the shards that this task has worked on
         self._straggler_seconds = float("inf")
 
     def run(self, take: Callable[[], Shard | None] | None) -> None:
@@ -287,7 +299,7 @@ class _ArrayTask(ShardWorker):
         await_plan(self._folder, self._place, self._stop)  # in a large launch, one task lists the shards
         self._work_through(take or self._lease_next)
         # Pack the small records of this task's shards, which are stored in groups, into archives.
-        groups = {shard // PER_GROUP for shard in self._attempted}
+        groups = {shard // PER_GROUP for shard in self._own_shards}
         self._folder.folding.after_task(groups, self._folder.num_shards() or 0)
         if self._may_stand_by():
             self._stand_by()
@@ -305,14 +317,18 @@ class _ArrayTask(ShardWorker):
         return super()._may_begin() and not self._folder.is_cancelled()
 
     def _process(self, shard: Shard, *, num_alive: int = 0) -> str:
+        self._own_shards.add(shard.index)
         if self._shard_leases.was_attempted(shard.index):
             self._attempted.add(shard.index)
         return super()._process(shard, num_alive=num_alive)
 
     def _stand_by(self) -> None:
-        """Do step 3. Only a few tasks stay for it, and the others exit to free their allocations."""
+        """Do step 3. Only a few tasks stay for it, and the others exit to free their allocations.
+
+        An idle heartbeat tells the other tasks "I stay, so you may exit". A task therefore reports as busy
+        while it decides, or two tasks could each see the other as idle, and both exit.
+        """
         observer = Observer(self._folder, self._place.launch, self._folder.job.resources.lease_seconds)
-        # Report as idle only after deciding to stay, or two tasks would each leave the work to the other.
         self._heartbeat.busy()
         observer.set_clock(self._place.index)  # reads the file system's time from that heartbeat
         while self._may_begin():

@@ -163,6 +163,7 @@ def run_watched(
             stop_requested=stop,
             redact=folder.redactor.text,
             referable=folder.referable,  # inputs that may become outputs without a copy
+            # The output ports that no job will read. Their files are deleted after the commit.
             unread=mark_unread_once(folder.url, place.launch) if job.release else frozenset(),
             hardware=read_hardware(folder.url) if job.resources.mean_gpus else None,
         )
@@ -247,7 +248,7 @@ class _Attempt:
             identity = self.folder.record["identity"]
             clock_skew = call_roll(task, identity, timeout_seconds=roll_call_seconds(task))
             task.findings |= clock_skew
-        task.signs += 1  # counts progress events; the first one arms the hang watchdog
+        task.signs += 1  # a sign of progress; the hang watchdog starts timing at the first one
         interruptible = self.heartbeat.interruptible() if self.heartbeat else nullcontext()
         with self._track_children(), interruptible:
             function(config, task)

@@ -79,7 +79,10 @@ class Launch:
 
     @property
     def is_placeholder(self) -> bool:
-        """Whether the launch only queues a shared allocation, and starts no tasks itself."""
+        """Whether the launch only holds the job's place in a shared allocation, whose token it bears.
+
+        The driver inside the allocation starts the job's tasks, in launches with tokens of their own.
+        """
         return self.token == self.allocation
 
     @property

@@ -13,7 +13,8 @@ Backward passes of a chunk go through the microbatches in ascending order in eve
 added up in the same order, so they are bit-identical.
 
 Steps pass their results on as messages. A channel is the messages of one kind from one rank to another, and a
-lane is a set of channels that can share an NCCL communicator.
+lane is a set of channels that can share an NCCL communicator. One communicator is not enough: it runs its
+operations in order, so a receive that is posted early would block the rank's sends.
 
 Papers: AFAB is GPipe's schedule (arXiv:1811.06965); 1F1B is PipeDream-Flush (arXiv:2006.09503, section 3.2);
 interleaved (arXiv:2104.04473, section 2.2); breadth-first (arXiv:2211.05953, section 4).

@@ -107,7 +107,7 @@ class OptionChange:
 class Segment:
     """The consecutive steps that one job folder contributes to a history.
 
-    A segment is empty if the folder has only saved the step that it has started from.
+    A segment is empty if it ends at its start: the folder took over step 20, say, and passed on step 20.
     """
 
     folder: JobFolder
@@ -127,7 +127,11 @@ class TrainingHistory:
         """The segments whose folders still exist, oldest first, including those of different jobs."""
         segments: list[Segment] = []
         segment = _find_segment(self.folder, last_step=math.inf)
-        while segment is not None and segment not in segments:  # empty segments could form a cycle
+        while segment is not None:
+            # Going back through an empty segment does not lower the step. So two folders that have taken
+            # the same step over from each other would be followed for ever.
+            if segment in segments:
+                break
             segments.insert(0, segment)
             segment = _find_previous_segment(segment)
         return segments
@@ -207,13 +211,20 @@ def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
 
 
 def _find_recorded_start(folder: JobFolder, last_step: float) -> TrainingStart | None:
-    """Return the folder's latest start before a step, ignoring those that a rollback has undone.
+    """Return the start from which a folder has trained up to ``last_step``; None if none is recorded.
 
-    A folder has several starts if the run has left it and come back, say from 8 ranks to 4 and back to 8.
+    Most folders have one start. This one has two, at steps 0 and 40, since the run left it and came back:
+
+        this folder, 8 ranks       1 ──── 20                41 ──── 60
+                                            ╲              ╱
+        another folder, 4 ranks              21 ──────── 40
+
+    Step 20 comes from the start at 0, and step 60 from the start at 40. If a loss spike now rolls the job
+    back to step 20, this folder trains on from there. The start at 40 is then undone, and that at 0 counts.
     """
     recorded = read_starts(folder.url)
     starts = [start for start in recorded if start.step < last_step]
-    if not starts:  # the segment may be empty
+    if not starts:  # a start at that very step gives an empty segment
         starts = [start for start in recorded if start.step == last_step]
     if not starts:
         return None

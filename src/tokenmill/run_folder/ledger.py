@@ -12,8 +12,18 @@
 Steps 2 to 5 publish a file: they create it whole, unless it exists. So any number of processes may race, and
 one wins. A shard is done when its commit record exists, whatever a scheduler reports.
 
-A port is a named output of a job. The source of an input is a list of paths, a port of another job, or
-several such parts. To release a port is to delete its files once no job needs them, which saves space.
+A port is a named output of a job. A ``Source`` says where the files of one input come from:
+
+    Source(paths=("crawl/*.warc",))                   the user's files
+    Source(folder="…/clean-1a…", port="documents")    a result, which is a port of the job in that folder
+    Source(parts=(Source(…), Source(…)))              a combination of paths and results of other runs
+
+``source.results`` lists the results in a source of any form. To release a port is to delete its files once no
+job needs them, which saves space. To restore a port is to compute those files again.
+
+A job records two version numbers. The format versions the layout of this folder. The revision versions the
+bytes of the outputs, so that a job which a newer release resumes still writes what it began with.
+
 The records of shards are stored in groups of a thousand. To fold records is to pack them into one file.
 
 The base class ``JobRecords`` has the rest of the folder: launches, heartbeats, attempts and quarantine.
@@ -149,14 +159,15 @@ class JobFolder(JobRecords):
     def prepare_plan(self) -> None:
         """Check that no input was released to save space, and publish the plan if there is none."""
         for name, source in self.sources.items():
-            for result in source.results:  # the parts that are ports of jobs
-                self._refuse_released(name, result, is_same_run=bool(source.folder))
+            is_same_run = bool(source.folder)  # only chooses the fix that the error suggests
+            for result in source.results:
+                self._refuse_released(name, result, is_same_run=is_same_run)
         if not self.has_plan():
             self.publish_plan()
 
-    def _refuse_released(self, name: str, source: Source, *, is_same_run: bool) -> None:
+    def _refuse_released(self, name: str, result: Source, *, is_same_run: bool) -> None:
         try:
-            refuse_released(source.folder, source.port, f"{self.url}, input {name}", is_same_run=is_same_run)
+            refuse_released(result.folder, result.port, f"{self.url}, input {name}", is_same_run=is_same_run)
         except InputError:
             if not has_manifest(self.url):  # a complete job no longer needs its inputs
                 raise
@@ -182,8 +193,8 @@ class JobFolder(JobRecords):
         source = self.sources[name]
         if len(source.results) < 2:
             return input_files(source, name, self.run_url)
-        # With several ports, logical names begin with the name of a run. Reuse the names from earlier plans,
-        # so that renaming a run does not change the order.
+        # With several results, logical names begin with the name of a run. Reuse the names from earlier
+        # plans, so that renaming a run does not change the order.
         plans = list_planned_rows(self, source)
         return files_of_parts(source.parts, lambda part: input_files(part, name, self.run_url), plans)
 
@@ -381,7 +392,13 @@ class JobFolder(JobRecords):
             self.folding.after_job(self.num_shards() or 0, has_ended=True)
 
     def _remove_scratch_files(self) -> None:
-        """Clean up after a job that works in stages, between which its shards exchange scratch files."""
+        """Remove the files through which the shards of a job have shared their work.
+
+        Most jobs have none. But a job such as the clustering of duplicates works in stages, each of which
+        reads what the shards wrote in earlier ones. "rows" holds that data, "claims" says who has taken a
+        piece of a stage, and "done" marks the finished pieces.
+        """
+        # A kind with a division splits a large input among such shards, as do jobs that prepare examples.
         has_stages = self.job.kind.division or self.job.kind.is_built_in_for("examples")
         if not has_stages:
             return
@@ -408,12 +425,15 @@ class JobFolder(JobRecords):
         if not storage.exists(self.at(name)):
             return
         if name == MANIFEST_JSON:
-            # The job will run again, and must not trust leftovers: the commit records that a restore has
-            # kept, and the records of stages whose scratch files are gone.
-            end_restoring(self.url)
-            self._remove_stage_files("done", "claims")
+            self._prepare_rerun()
         storage.write_atomic(self.at("withdrawn", name), storage.read_bytes(self.at(name)))
         storage.remove(self.at(name))
+
+    def _prepare_rerun(self) -> None:
+        """Remove the leftovers that a complete job must not trust when it runs again."""
+        # Restoring a port sets the old commit records aside, to put them back if the need passes.
+        end_restoring(self.url)
+        self._remove_stage_files("done", "claims")  # the rows of these stages are gone
 
     def withdraw_commit(self, shard: int) -> None:
         """Mark a shard as not done: withdraw its commit record and remove its leases."""

@@ -367,6 +367,7 @@ class Learner:
 
     def counters(self) -> dict[str, Any]:
         """Return the state that is not a tensor, for a checkpoint."""
+        # "skipped_samples" counts what rollbacks have jumped over, not the user's option `skip_samples`.
         counters = self._guarded_optimizer.counters() | {"skipped_samples": self._sample_offset}
         if self.average:
             counters |= self.average.counters()
@@ -377,7 +378,7 @@ class Learner:
 
         Args:
             counters: as returned by ``counters``.
-            skip_samples: samples to skip after the checkpoint, such as those that led to a spike.
+            skip_samples: how many more samples to jump over, as after a spike; not the user's option.
         """
         self._guarded_optimizer.restore(counters)
         self.weights.resume_training()

@@ -62,7 +62,8 @@ def ports_of_training(
         # The source "a/b" is either a folder of the input "a", or an input with that whole name. So both
         # inputs are optional here, and `check_with_folders` finds out which one is needed.
         required = [source for source in config.mixture if "/" not in source]
-        optional = [name for name in token_inputs(vars(config)) if name not in required]
+        candidates = token_inputs(vars(config))  # ["a", "a/b"] for a mixture of "a/b"
+        optional = [name for name in candidates if name not in required]
     optional += [config.heldout_input, "checkpoint", SIZE_INPUT, *config.compared_heldout]
     if allow_weights:
         optional.append(WEIGHTS_INPUT)
@@ -117,7 +118,7 @@ def run(config: TrainerConfig, task: Task) -> None:
     task.report_phase("loading torch")
     from tokenmill.training.training_loop import train  # torch takes seconds to import; plans skip it
 
-    inputs_with_folders = list_divided(config.mixture)
+    inputs_with_folders = list_divided(config.mixture)  # ["web"] for a mixture of "web/en" and "code"
     with folders_as_inputs(task, inputs_with_folders):
         sized_config = sized(config, task)  # applies the input `size`
         with weighted(sized_config, task) as final_config:  # applies the input `weights`

@@ -22,7 +22,7 @@ import functools
 import time
 from collections.abc import Callable, Sequence
 
-from tokenmill.config.values import plain
+from tokenmill.config.values import plain as to_plain_data
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
@@ -95,7 +95,7 @@ def train(
     device = choose_task_device(config.device, task)
     with (
         compute_settings(device, num_threads=config.num_threads, products=config.products),  # for matmuls
-        job_scope(plain=config.plain, triton=config.triton),  # chooses between fast kernels and plain torch
+        job_scope(plain=config.plain, triton=config.triton),  # `plain` turns fast kernels off
         connect(task, mesh, device, timeout_seconds=config.gang_timeout_seconds) as world,
     ):
         if data is None:
@@ -158,7 +158,7 @@ class _TrainingLoop:
             state=self._state,
             watch=self._watch,
             log=log,
-            trackers=track_job(task, plain(config), config.trackers, step=step),
+            trackers=track_job(task, to_plain_data(config), config.trackers, step=step),
             custom_tracker=tracker,
         )
 
@@ -241,7 +241,7 @@ class _TrainingLoop:
             raise TaskStopped
 
         self._monitor.report_progress(step, result.loss)
-        self._run_hook(step)
+        self._run_hook_and_flush(step)
         return step
 
     def _learn(self, step: int) -> StepResult:
@@ -279,11 +279,10 @@ class _TrainingLoop:
                 counters=counters,
             )
 
-    def _run_hook(self, step: int) -> None:
+    def _run_hook_and_flush(self, step: int) -> None:
         """Run the hook if it is due, and then send all the step's metrics to the trackers."""
-        self._learner.model.consumed_tokens = self._state.batches.consumed_tokens(
-            step
-        )  # for the hook to read
+        # The hook can read the count of tokens from the model.
+        self._learner.model.consumed_tokens = self._state.batches.consumed_tokens(step)
         try:
             with self._watch.status.timing("evaluation"):
                 if self._hook.is_due(step):
@@ -344,7 +343,7 @@ class _TrainingLoop:
         if step == num_steps and self._state.is_branched:
             self._save(step)
             self._checkpointer.finish()
-        self._run_hook(step)  # an earlier attempt may have stopped before it finished this step's hook
+        self._run_hook_and_flush(step)  # an earlier attempt may have left this step's hook unfinished
 
     def _publish_outputs(self) -> None:
         last_checkpoint_url = self._checkpointer.folder(self._config.num_steps)

@@ -145,7 +145,7 @@ class MinHasher:
         settings: a digest of the options that must be equal for two signatures to be comparable.
     """
 
-    has_checks = False  # a hash has 64 bits, without a second half to check for collisions
+    has_checks = False  # exact dedup adds 64 check bits to each hash against collisions; MinHash does not
     unhashed = "too_short"  # the name of the counter of documents without a signature
 
     def __init__(self, config: SignaturesConfig) -> None:

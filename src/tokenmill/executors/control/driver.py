@@ -14,6 +14,9 @@ dies, because workers make the job's plan, which is its list of shards, and its 
 A run can pass from one driver to the next. A successor is a driver that continues a run without the user,
 usually as a job of the cluster. A gate is a successor that only submits what it can, and exits.
 
+Usually a driver polls all jobs of its run and waits for all their shards. A scope narrows this where several
+calls share one run: ``map`` may wait for only some shards, and a datatrove script may poll only some jobs.
+
 A ``Node`` is a job in the recipe's graph, with its folder and its parents. Machines are called hosts here.
 """
 
@@ -82,8 +85,8 @@ def run_recipe(
         run_url: folder of the run.
         executor: starts tasks.
         retry_failed: take the shards out of quarantine first, as ``tokenmill resume`` does.
-        on_change: called with the state of all jobs after a tick, and possibly from another thread. A caller
-            that shares the run with other callers passes a ``RunObserver``, whose scope says what is its own.
+        on_change: called with the state of all jobs after a tick, and possibly from another thread. To give
+            the driver a scope, wrap the function and the scope in a ``RunObserver``.
         detach: submit what can be queued and return; only for executors that queue.
         relay: only a successor passes this function, which returns True when it is time to hand over to
             the next successor. A successor keeps the run's cancellations and its snapshot of the code.
@@ -100,8 +103,8 @@ def run_recipe(
     confirm_run(run_url)
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
-    scope = on_change.scope if isinstance(on_change, RunObserver) else DriverScope()
-    kept = scope.kept_jobs  # jobs of other callers, which stay in the run but are not polled
+    scope = _get_scope(on_change)
+    kept = scope.kept_jobs  # jobs outside this recipe, which stay in the run but are not polled
     is_successor = relay is not None
     with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
         # 1. No job may read or write a corpus from which `tokenmill remove` is still removing documents.
@@ -147,8 +150,8 @@ class Driver:
 
     Attributes:
         launch_seconds: time that the last tick spent on launching, which does not count as polling.
-        is_queued: whether work is left, and every job that the queue can take now is queued or running.
-        is_gate: whether this driver is a gate, which leaves a temporarily refused job to the next gate.
+        is_queued: whether work is left, but this driver has submitted all of it that it can for now.
+        is_gate: whether this driver is a gate.
     """
 
     def __init__(
@@ -175,7 +178,7 @@ class Driver:
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._complete: dict[str, JobStatus] = {}
-        self._busy = list(nodes)  # jobs for which there is more to do
+        self._busy = list(nodes)  # jobs that need another tick
 
         # Each helper takes one concern off the rule.
         self._shared = SharedLaunches(nodes, self._adapter, self._progress)  # jobs that share an allocation
@@ -209,19 +212,22 @@ class Driver:
         # Parents come first and new launches join `live`, so a child can be queued in its parent's tick.
         busy = []
         for name in self.nodes:
-            has_more_to_do = self._advance(name, live)
-            if has_more_to_do:
+            is_busy = self._advance(name, live)
+            if is_busy:
                 busy.append(name)
         self._busy = busy
 
         self._admission.poll(live)
-        self.is_queued = self._admission.is_queued(busy, live)
-        if self.is_gate and any(self._obstacles.is_refused(name) for name in busy):
-            self.is_queued = True  # the next gate retries the refused job
+        is_submitted = self._admission.is_queued(busy, live)
+        self.is_queued = self._leaves_job_to_next_gate() or is_submitted
         return bool(busy or self._watch.uncancelled)
 
     def _advance(self, name: str, live: set[str]) -> bool:
-        """Apply the rule to one job; True if there is more to do. ``live`` has the live launches' tokens."""
+        """Apply the rule to one job. Return whether the job is busy, which keeps the driver ticking.
+
+        A job that cannot be launched before its parents is not busy. They keep the driver ticking as long as
+        they can run, and every tick visits all jobs. ``live`` has the tokens of the live launches.
+        """
         node = self.nodes[name]
         progress = self._progress[name]
         launches = _select_live(progress.launches, live)
@@ -417,6 +423,10 @@ class Driver:
             pending += [parent for parent in unseen if parent not in self._complete]
         return False
 
+    def _leaves_job_to_next_gate(self) -> bool:
+        """Return whether this is a gate with a temporarily refused job. A gate does not stay to retry."""
+        return self.is_gate and any(self._obstacles.is_refused(name) for name in self._busy)
+
     def _can_still_run(self, name: str) -> bool:
         return not (name in self._complete or self._has_failed(name))
 
@@ -435,7 +445,7 @@ class Driver:
         policy = self._adapter.limit_policy
         if self.is_queued:
             return True
-        # Other callers' jobs may have filled the user's queue. A gate then submits this caller's jobs later.
+        # Jobs outside the scope may have filled the user's queue. A gate then submits our jobs later.
         return bool(scope.kept_jobs and policy and policy.leaves_rest_to_gate)
 
     def is_scope_finished(self, scope: DriverScope) -> bool:
@@ -455,7 +465,7 @@ class Driver:
     def recover(self) -> None:
         """Read the launches again after I/O errors, which may have interrupted a submission.
 
-        The launches so far are excused: the storage may have ended them, so no job or host is blamed.
+        The storage may have ended the launches so far, so they are excused: no job or host is blamed.
         """
         for name, node in self.nodes.items():
             if name not in self._complete:
@@ -501,7 +511,7 @@ class Driver:
         self.executor.cancel(self._launches())
 
     def failures(self, excused: Collection[str] = ()) -> list[str]:
-        """Return one line for each failed job, except for the ``excused`` jobs."""
+        """Return one line for each failed job. ``excused`` names jobs, not launches, to leave out."""
         lines = []
         for name, progress in self._progress.items():
             idle_launches = progress.launches if progress.is_given_up else ()
@@ -513,6 +523,11 @@ class Driver:
     def refusals(self) -> list[SubmissionError]:
         """Reasons for which the scheduler will not run some jobs."""
         return [progress.refusal for progress in self._progress.values() if progress.refusal]
+
+
+def _get_scope(on_change: Callable[[Sequence[JobStatus]], None]) -> DriverScope:
+    """Return the scope that a ``RunObserver`` carries. With a plain function, the scope is the whole run."""
+    return on_change.scope if isinstance(on_change, RunObserver) else DriverScope()
 
 
 def _select_live(launches: Sequence[Launch], live: set[str]) -> list[Launch]:
@@ -535,8 +550,8 @@ def _raise_failures(
     driver: Driver, run_url: str, failed_before: Sequence[str], *, detach: bool, is_successor: bool
 ) -> None:
     """Raise an error if jobs have failed. ``failed_before`` had already failed when the driver started."""
-    excused = excused_jobs(run_url)  # diverged training runs of a sweep, which do not fail the run
-    failures = driver.failures(excused)
+    may_fail = excused_jobs(run_url)  # diverged training runs of a sweep, which do not fail the run
+    failures = driver.failures(may_fail)
     refusals = driver.refusals()
     if not failures:
         return
@@ -546,7 +561,7 @@ def _raise_failures(
         raise refusals[0]
     if detach and driver.is_queued:
         return  # the run is not over yet
-    folders = {name: node.folder for name, node in driver.nodes.items() if name not in excused}
+    folders = {name: node.folder for name, node in driver.nodes.items() if name not in may_fail}
     raise JobError(
         "the run is not complete",
         where=run_url,

@@ -1,14 +1,17 @@
 """The text of SLURM batch scripts, built from a launch and a site. Nothing is submitted here.
 
-A site is the user's description of a cluster, and its flags override ours. It may have sections with other
-settings for some jobs, such as those with GPUs. A chunk is one ``sbatch`` call of a launch. Its script has::
+A chunk is one ``sbatch`` call of a launch. ``batch_script`` builds its script, which has::
 
     #SBATCH --array=0-99 ...    1. the header
     module load cuda            2. the site's setup
     exec python -m ...worker    3. the command
 
-An array runs one worker in each SLURM job. A packed array runs a pool of many workers on each node instead.
-A gang runs a supervisor, which starts the ranks with ``srun`` and restarts them after a failure.
+A gang runs a supervisor, which starts the ranks with ``srun`` and restarts them after a failure. An array
+runs one worker in each SLURM job, unless it is packed. Then each node runs a pool, a process that starts many
+workers, and a ``Packing`` has the numbers. With 64 workers per node and 2 nodes per job, 256 tasks become::
+
+    SLURM job 0    pool of tasks 0-63       pool of tasks 64-127
+    SLURM job 1    pool of tasks 128-191    pool of tasks 192-255
 
 A part is a set of a gang's ranks with equal resources; most gangs have one, and so has every array. A gang
 with several parts is a heterogeneous job, with one component for each part::
@@ -16,6 +19,15 @@ with several parts is a heterogeneous job, with one component for each part::
     #SBATCH ...part 0...        srun --het-group=0 --ntasks=1 ... worker
     #SBATCH hetjob               :   --het-group=1 --ntasks=4 ... worker
     #SBATCH ...part 1...
+
+A ``Need`` is what one part asks for: its ranks, their size and the time. Its offer is the size of the nodes
+that it will run on. ``request_flags`` turns a need into ``#SBATCH`` flags.
+
+A site is the user's description of a cluster, and its flags override ours. It may have sections with other
+settings for some jobs, such as those with GPUs. Applying the sections that fit gives another ``Site``::
+
+    site ─┬─► job_site     the settings of the whole job, such as its setup and its container
+          └─► part_site    the settings of one part, such as its partition
 """
 
 import re
@@ -93,9 +105,9 @@ class LaunchChunk:
     number: int
     """Number of the chunk in its launch."""
     first_task: int
-    """Number of its first task in the launch."""
+    """Index of its first SLURM job in an array's launch, which is a task's index unless that is packed."""
     num_tasks: int
-    """Array tasks (array), or ranks (gang)."""
+    """Number of its SLURM jobs (array), or of its ranks (gang)."""
     segment: int = 0
     """Index in the chain of SLURM jobs by which a gang outlasts the time limit."""
     is_single: bool = False
@@ -355,8 +367,8 @@ def _build_command(launch: Launch, chunk: LaunchChunk, site: Site, view: HostVie
     if not _array_needs_srun(chunk, job_site):
         return "exec " + shlex.join([*_container_words(parts[0], job_site, view), *worker])
     part = chunk.pool or replace(parts[0], ranks=1)
-    array_site = replace(job_site, srun_args=())  # the site's arguments of srun are meant for gangs
-    srun = srun_words([part], array_site, worker, view)
+    # The site's arguments of srun are meant for gangs, so an array gets none.
+    srun = srun_words([part], replace(job_site, srun_args=()), worker, view)
     if chunk.pool:
         srun = pool_step(srun)  # lets the other pools continue when one fails
     return "exec " + shlex.join(srun)
@@ -368,9 +380,10 @@ def _worker_words(launch: Launch, chunk: LaunchChunk, site: Site, view: HostView
     python_options = view.python_options if view else ()
     module = POOL_MODULE if chunk.packing else "tokenmill.executors.worker"
     workers_per_job = chunk.packing.workers_per_job if chunk.packing else 1
+    first_worker = chunk.first_task * workers_per_job  # a chunk counts SLURM jobs
     words = python_command("-u", *python_options, "-m", module, python=python)
     words += ["--job-folder", launch.folder.url, "--launch", launch.token]
-    words += ["--first-task", str(chunk.first_task * workers_per_job), "--num-tasks", str(launch.num_tasks)]
+    words += ["--first-task", str(first_worker), "--num-tasks", str(launch.num_tasks)]
     words += ["--signal-seconds", str(site.signal_seconds)]
     if view and view.code:
         words += ["--code", view.code]
