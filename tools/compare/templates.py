@@ -231,6 +231,9 @@ def main() -> int:
     )
     options = parser.parse_args()
     files = [file for path in options.paths for file in sorted(path.glob("*.jinja")) or [path]]
+    for file in files:
+        if not file.is_file():
+            parser.error(f"{file}: expected a template, or a folder with files that end in .jinja")
     names = {file.read_text(encoding="utf-8"): file.stem for file in files if "_training" not in file.stem}
     table: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     for template, name in names.items():
@@ -246,7 +249,9 @@ def main() -> int:
     faults = {
         fault: sum(found.total() for key, found in table.items() if key[1] == fault) for fault in FAULTS
     }
-    return report("compare_templates", [new_row(fault, n, "cases", at_most=0) for fault, n in faults.items()])
+    rows = [new_row("templates", len(names), "templates", at_least=1)]
+    rows += [new_row(fault, count, "cases", at_most=0) for fault, count in faults.items()]
+    return report("compare_templates", rows)
 
 
 if __name__ == "__main__":

@@ -77,6 +77,7 @@ def _write_template(path: Path) -> None:
     answer = "{{ message.content }}<|im_end|>"
     marked = f"{{% generation %}}{answer}{{% endgeneration %}}"
     either = f"{{% if message.role == 'assistant' %}}{marked}{{% else %}}{answer}{{% endif %}}{{{{ '' }}}}"
+    (path / "chatml.jinja").write_text(TEMPLATE)
     (path / "chatml_training.jinja").write_text(TEMPLATE.replace(answer, either))
 
 
