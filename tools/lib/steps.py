@@ -119,7 +119,7 @@ def list_scripts() -> list[str]:
 
 def list_modules() -> dict[str, Path]:
     """Return the file of each program that runs with ``python -m``, by a name such as ``faults/data``."""
-    files = {}
+    files: dict[str, Path] = {}
     for group in ("bench", "compare", "faults"):
         files |= {f"{group}/{path.stem}": path for path in TOOLS.glob(f"{group}/[a-z]*.py")}
         files |= {f"{group}/{path.parent.name}": path for path in TOOLS.glob(f"{group}/*/__main__.py")}

@@ -33,7 +33,7 @@ def read_annotated_pages(sources: Sources) -> list[Row]:
         "mozilla/readability": _read_readability,
         "postlight/parser": _read_postlight,
     }
-    candidates = []
+    candidates: list[Row] = []
     for name, read in readers.items():
         candidates += [{"source": name} | _UNKNOWN | page for page in read(sources.repository(name))]
     pages = take_sample("crawl", candidates)
@@ -91,7 +91,7 @@ def _read_article_benchmark(repository: Repository) -> Iterator[Row]:
 def _read_newspaper(repository: Repository) -> Iterator[Row]:
     texts = _read_by_name(repository, "tests/data/text/*.txt")
     urls = {}
-    counts = Counter()
+    counts = Counter[str]()
     for url in repository.read("tests/data/fulltext_url_list.txt").decode().split():
         domain = _find_domain(url)
         counts[domain] += 1

@@ -18,7 +18,7 @@ def is_made(output: Path, name: str, checksum: str) -> bool:
         found = {path: _sha256((output / "data" / path).read_bytes()) for path in record["files"]}
     except (FileNotFoundError, json.JSONDecodeError):
         return False
-    return record == {"checksum": checksum, "files": found}
+    return bool(record == {"checksum": checksum, "files": found})
 
 
 def write_part(output: Path, name: str, checksum: str, files: Files) -> None:

@@ -3,7 +3,7 @@
 A short key is a full one with some of its leading parts left out: ``seed`` and ``train.seed`` both fit
 ``jobs.train.config.seed``. It is taken only if it fits one key; inputs and the budget come before the jobs.
 
->>> values = config.parse_yaml("inputs: {checkpoint: null, documents: null}", "example")
+>>> values = yaml_values.parse_yaml("inputs: {checkpoint: null, documents: null}", "example")
 >>> expand_overrides(values, ["documents=texts", "inputs.model=runs/base"])
 ['inputs.documents=texts', 'inputs.checkpoint=runs/base']
 """
