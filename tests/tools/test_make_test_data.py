@@ -9,6 +9,7 @@ import subprocess
 import pytest
 from tools.lib import program
 from tools.testdata.duplicates import find_pairs
+from tools.testdata.records import take_sample
 from tools.testdata.sources import TABLE, Sources
 
 from tokenmill.errors import InputError
@@ -111,6 +112,11 @@ def test_missing_copies_are_named_with_a_fix(github, tmp_path):
         Sources(tmp_path, is_offline=True).wheel("Django-5.1.2")
     with pytest.raises(InputError, match="fetch origin"):
         Sources(github, is_offline=True).repository("owner/name").read("absent")
+
+
+def test_a_copy_without_its_history_is_refused_with_a_fix():
+    with pytest.raises(InputError, match="unshallow"):
+        take_sample("rustdocs", ["the only revision"])
 
 
 def test_every_source_is_pinned_and_has_a_licence(command):

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from tokenmill.errors import InputError
+
 Row = dict[str, Any]
 Files = Iterator[tuple[str, bytes | list[bytes]]]
 """Paths below data/, each with its bytes, or with members that are compressed one by one."""
@@ -27,7 +29,16 @@ def from_lines(data: bytes) -> list[Row]:
 
 def take_sample(name: str, candidates: Sequence[Item]) -> list[Item]:
     """Return the candidates whose positions samples.toml lists, in that order."""
-    return [candidates[int(position)] for position in _SAMPLES[name].split()]
+    positions = [int(position) for position in _SAMPLES[name].split()]
+    if max(positions) >= len(candidates):
+        raise InputError(
+            f"the sample {name} has too few candidates",
+            where="tools/testdata/samples.toml",
+            expected=f"at least {max(positions) + 1}",
+            got=str(len(candidates)),
+            fix="run git fetch --unshallow in a shallow copy, or enter a new sample for a new commit",
+        )
+    return [candidates[position] for position in positions]
 
 
 def stable_hash(text: str) -> int:
