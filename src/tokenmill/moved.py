@@ -35,7 +35,10 @@ MODULES: Mapping[str, str] = {old: new for old, new in _ROWS if ":" not in old}
 _FOLDERS = {old.rpartition(".")[0] for old in MODULES} - {"tokenmill"}
 """The packages that modules have left; some of them exist no more."""
 _FIRST_MOVE_SINCE_DIGESTS = "tokenmill.system"
-"""Stored digests have the new names of the modules above this row, so add further modules below it."""
+"""Stored digests have the new names of the rows above this one, and the old names of the others.
+
+Add a move below it, and the row of a name that a module had only imported above it.
+"""
 _ONCE_THEIR_FOLDERS = ("tokenmill.config.yaml_values", "tokenmill.checkpoint.tensor_files")
 """The modules that stored digests know by the name of their folder."""
 
@@ -75,13 +78,20 @@ def first_name(entry: str) -> str:
 
 
 @functools.cache
-def name_in_digests(module: str) -> str:
-    """Return the name under which a module enters the digest of a user's object, which no move may change."""
-    moves = list(MODULES.items())
-    for old, new in moves[list(MODULES).index(_FIRST_MOVE_SINCE_DIGESTS) :]:
-        if new == module:
-            return name_in_digests(old)
-    return module.rpartition(".")[0] if module in _ONCE_THEIR_FOLDERS else module
+def name_in_digests(module: str, name: str = "") -> tuple[str, str]:
+    """Return the module and the name by which the digest of a user's object knows a module's member.
+
+    No move may change them, or a stored map would lose its results.
+    """
+    first_row = [old for old, _ in _ROWS].index(_FIRST_MOVE_SINCE_DIGESTS)
+    earlier = {new: old for old, new in _ROWS[first_row:]}
+    if f"{module}:{name}" in earlier:
+        return name_in_digests(*earlier[f"{module}:{name}"].split(":"))
+    if module in earlier:
+        return name_in_digests(earlier[module], name)
+    if module in _ONCE_THEIR_FOLDERS:
+        return module.rpartition(".")[0], name
+    return module, name
 
 
 def current_name(dotted: str) -> str:

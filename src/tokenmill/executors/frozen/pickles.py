@@ -293,7 +293,7 @@ class Digester:
         if isinstance(reduced, str):
             module = getattr(value, "__module__", None) or kind.__module__
             self._modules.add(module)
-            return [name_in_digests(module), reduced]
+            return list(name_in_digests(module, reduced))
         return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
 
     def _list_code_parts(self, value: Any) -> Iterable[Any]:
@@ -305,12 +305,12 @@ class Digester:
         if isinstance(value, types.ModuleType):
             self._modules.add(value.__name__)
             if value.__name__ in sys.modules:
-                return [name_in_digests(value.__name__)]
+                return [name_in_digests(value.__name__)[0]]
             return [pair for pair in vars(value).items() if not pair[0].startswith("__")]
         name = (value.__module__, value.__qualname__)
         self._modules.add(str(value.__module__))
         if _is_importable(value):
-            return (name_in_digests(value.__module__), value.__qualname__)
+            return name_in_digests(*name)
         if not isinstance(value, type):
             return [name, *self._list_function_parts(value)]
         own = {key: each for key, each in sorted(vars(value).items()) if key not in _CLASS_ACCIDENTS}
