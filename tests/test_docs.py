@@ -20,6 +20,7 @@ from typing import Any
 
 import pytest
 from tools.lib.flags_as_set import replace_flags, split_line
+from tools.lib.manual_commands import split_command
 from tools.lib.manual_pages import expand_variables
 from typer.main import get_command
 from typer.testing import CliRunner
@@ -75,14 +76,6 @@ def shell_lines() -> Iterator[tuple[str, str]]:
                 yield page, line
 
 
-def words_of(line: str) -> list[str]:
-    """Words after ``tokenmill``, up to a redirection or pipe; none if the line calls another program."""
-    inner = re.search(r"[$<]\((tokenmill [^)]*)\)", line)
-    words = shlex.split(inner[1] if inner else line, comments=True)
-    after = words[words.index("tokenmill") + 1 :] if "tokenmill" in words else []
-    return list(itertools.takewhile(lambda word: not re.match(r"2?>|[<|&]+$", word), after))
-
-
 def is_executed(words: list[str]) -> bool:
     """Whether a command is quick, and is about the run that these tests make."""
     if {"-h", "--help", "--version"} & set(words) or words[:2] == ["evaluate", "tasks"]:
@@ -101,7 +94,7 @@ def is_executed(words: list[str]) -> bool:
 
 
 LINES = list(shell_lines())
-COMMANDS = {f"{page}: {line}": words_of(line) for page, line in LINES if words_of(line)}
+COMMANDS = {f"{page}: {line}": split_command(line) for page, line in LINES if split_command(line)}
 QUICK = [name for name, words in COMMANDS.items() if is_executed(words)]
 EXAMPLE_FILES = re.findall(
     r"`([\w/-]+\.(?:py|yaml))`:\n\n```(?:python|yaml)\n(.*?)```", "".join(PAGES.values()), re.DOTALL

@@ -1,12 +1,14 @@
 """The shell commands and files that the manual's pages show, and the changes that make the commands small."""
 
+import itertools
 import re
+import shlex
 import tomllib
 from pathlib import Path
 
 from markdown_it import MarkdownIt
 
-__all__ = ["changes_shell", "list_guide", "read_commands", "read_files", "shrink"]
+__all__ = ["changes_shell", "list_guide", "read_commands", "read_files", "shrink", "split_command"]
 
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
@@ -65,6 +67,14 @@ def read_commands(page: str) -> list[str]:
 def read_files(page: str) -> dict[str, str]:
     """Return the files that a page shows: each code block that follows a file's name and a colon."""
     return dict(_SHOWN_FILE.findall(page))
+
+
+def split_command(line: str) -> list[str]:
+    """Words after ``tokenmill``, up to a redirection or pipe; none if the line calls another program."""
+    inner = re.search(r"[$<]\((tokenmill [^)]*)\)", line)
+    words = shlex.split(inner[1] if inner else line, comments=True)
+    after = words[words.index("tokenmill") + 1 :] if "tokenmill" in words else []
+    return list(itertools.takewhile(lambda word: not re.match(r"2?>|[<|&]+$", word), after))
 
 
 def changes_shell(command: str) -> bool:
