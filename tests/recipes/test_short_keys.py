@@ -83,3 +83,29 @@ def test_four_gpus_are_four_ranks():
 def test_no_recipe_demands_the_language_model():
     for file in recipes.list_recipes().values():
         assert yaml_values.load_yaml(file).mapping.get("inputs", {}).get("language_model", []) == [], file
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("recipe", "full"),
+    [
+        ("quickstart", "jobs.evaluate.config.conversations.columns"),
+        ("chat-model", "jobs.train.config.schedule.min_ratio"),
+        ("chat-model", "jobs.train.config.schedule.decay_fraction"),
+        ("chat-model", "jobs.train.config.schedule.decay_shape"),
+        ("chat-model", "jobs.train.config.keep_checkpoints"),
+        ("chat-model", "jobs.train.config.keep_checkpoints_every_steps"),
+        ("continue-pretraining", "jobs.train.config.trainer.model_changes"),
+        ("environments", "jobs.tasks.config.environments.reasoning_gym.system_prompt"),
+    ],
+)
+def test_a_short_key_means_what_it_did_in_release_0_5(recipe, full):
+    short = full.rpartition(".")[2]
+    assert recipes.full_overrides(recipe, [f"{short}=1"]) == [f"{full}=1"]
+
+
+@pytest.mark.not_quick
+def test_the_jobs_that_give_way_can_still_be_named():
+    assert recipes.full_overrides("chat-model", ["sft.min_ratio=1"]) == ["jobs.sft.config.min_ratio=1"]
+    with pytest.raises(ConfigError, match="fits 2 options"):
+        recipes.full_overrides("chat-model", ["system_prompt=a"])

@@ -38,6 +38,21 @@ __all__ = ["expand_overrides", "find_model_input", "preview_overrides"]
 _LEARNING_RATES = ("learning_rate", "peak_learning_rate")
 _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6
+_TUNING_ROLES = ("sft", "dpo", "reward_model", "reinforcement")
+_LATER_ROLES = {
+    "columns": ("leaderboard",),
+    "decay_fraction": _TUNING_ROLES,
+    "decay_shape": _TUNING_ROLES,
+    "keep_checkpoints": _TUNING_ROLES,
+    "keep_checkpoints_every_steps": _TUNING_ROLES,
+    "min_ratio": _TUNING_ROLES,
+    "model_changes": ("export",),
+    "system_prompt": ("examples",),
+}
+"""Short keys that fitted one option of a released recipe, with the roles of the jobs that they fit since.
+
+These jobs give way, so that a released command keeps its meaning.
+"""
 
 
 def expand_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> list[Override]:
@@ -120,7 +135,7 @@ def _expand(values: yaml_values.Values, path: yaml_values.Path, override: Overri
     if "benchmarks" in values.mapping:
         keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
     keys = [*(OptionKey(path=full, is_written=True) for full in first), *keys]
-    return _find_by_meaning(outline, keys, path, override) or _choose(keys, path, override)
+    return _find_by_meaning(outline, keys, path, override) or _choose(outline, keys, path, override)
 
 
 def _find_by_meaning(
@@ -155,18 +170,23 @@ def _find_by_meaning(
     return ()
 
 
-def _choose(keys: Sequence[OptionKey], path: yaml_values.Path, override: Override) -> yaml_values.Path:
+def _choose(
+    outline: RecipeOutline, keys: Sequence[OptionKey], path: yaml_values.Path, override: Override
+) -> yaml_values.Path:
     """Return the one key that a short one fits."""
     keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
     found = [key.path for key in keys if _fits(path, key.path)]
     for length in reversed(range(1, len(path))):  # no schema knows the keys below an open mapping
         parents = [key.path for key in keys if key.is_open and _fits(path[:length], key.path)]
         found = found or [parent + path[length:] for parent in parents]
-    if path == ("keep_checkpoints",):  # it meant the pretraining's before fine-tunings had the option
-        options = {key.path for key in keys}
-        found = [full for full in found if (*full[:-1], "seq_len") in options] or found
     if len(found) == 1:
         return found[0]
+    later_jobs = {
+        ("jobs", job) for role in _LATER_ROLES.get(path[-1], ()) for job in outline.select_jobs(role)
+    }
+    released = [full for full in found if full[:2] not in later_jobs]
+    if len(released) == 1:
+        return released[0]
     if found:
         more = f" and {len(found) - _MAX_SHOWN} more" if len(found) > _MAX_SHOWN else ""
         raise ConfigError(
