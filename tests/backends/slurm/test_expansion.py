@@ -134,3 +134,32 @@ def test_refusals(load, monkeypatch, values, message):
     monkeypatch.setenv("HF_TOKEN", "made-up-value-for-a-test")
     with pytest.raises(ConfigError, match=message):
         with_user_settings(load(**values))
+
+
+@pytest.mark.parametrize("text", ["$usd", "it's 5 ${usd} / hour", "5 $MISSING", "/none/$LIB"])
+def test_a_plain_dollar_sign_reaches_the_job_as_in_release_0_5(text):
+    site = Site(name="lab", variables={"LD_LIBRARY_PATH": text})
+    assert start_job(site)["LD_LIBRARY_PATH"] == text
+    [warning] = describe_conflicts([], site)
+    assert "as text" in warning
+
+
+def test_a_name_that_may_be_text_is_expanded_if_the_setup_sets_it():
+    site = Site(name="lab", setup=("usd='a  *'",), variables={"A": "5 $usd"})
+    assert start_job(site)["A"] == "5 a  *"
+
+
+@pytest.mark.parametrize("text", ["$MISSING", "-v --to=/a/$usd", "run-$SLURM_JOB_ID", "${B:-$usd}"])
+def test_what_is_surely_a_variable_never_stays_as_text(text):
+    with pytest.raises(subprocess.CalledProcessError):
+        start_job(Site(name="lab", variables={"A": text}))
+
+
+def test_a_comment_and_an_existing_path_keep_their_dollar_signs(load, tmp_path):
+    python = f"{tmp_path}/in$usd.d/python"
+    with pytest.raises(ConfigError, match="usd is not set"):
+        load(python=python)
+    (tmp_path / "in$usd.d").mkdir()
+    site = load(python=python, flags={"comment": "$usd"})
+    assert (site.python, site.flags["comment"]) == (python, "$usd")
+    assert load(**site_file_values(site)) == site

@@ -13,7 +13,7 @@ from tokenmill.base.quantities import classify_field, parse_duration, parse_size
 from tokenmill.config.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.command_line import read_options
-from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys
+from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys, may_be_text
 from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
 from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
@@ -27,13 +27,24 @@ _REQUEST_FLAGS = {"time", "cpus-per-task", "cpus-per-gpu", "ntasks", *MEMORY, *G
 
 def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
     """Return a sentence for each flag that replaces requests, and for what else may surprise at this site."""
-    lines = [
-        f"variables.{name} of site {site.name} needs ${unset}, which is not set in this shell. Jobs stop at "
-        f"their start unless `setup` or the node sets it: "
-        f"export {unset}=VALUE, or write ${{{unset}:-DEFAULT}}"
-        for unset, name in find_unset_references(site.variables).items()
-    ]
-    return [*_describe_replaced_requests(jobs, site), *_describe_options(jobs, site), *lines]
+    return [*_describe_replaced_requests(jobs, site), *_describe_options(jobs, site), *_describe_unset(site)]
+
+
+def _describe_unset(site: Site) -> Iterator[str]:
+    for unset, names in find_unset_references(site.variables).items():
+        stopping = [name for name in names if not may_be_text(unset, name, site.variables)]
+        if stopping:
+            yield (
+                f"variables.{stopping[-1]} of site {site.name} needs ${unset}, which is not set in this "
+                "shell. Jobs stop at their start unless `setup` or the node sets it: "
+                f"export {unset}=VALUE, or write ${{{unset}:-DEFAULT}}; $$ is a dollar sign"
+            )
+        else:
+            yield (
+                f"variables.{names[-1]} of site {site.name} has ${unset}, which is not set in this shell. "
+                "Jobs get it as text unless `setup` or the node sets it: "
+                f"export {unset}=VALUE, or write $${unset} if you mean the text"
+            )
 
 
 def find_overruling_flag(option: str, resources: Mapping[str, Any], site: Site) -> str:

@@ -4,6 +4,7 @@
     paths       are expanded when the file is read, since they are checked and mounted before a job starts
 
 Jobs get the variables that either kind refers to, so a controller reads the file as the user's shell did.
+Sites from before 0.6.0 have plain dollar signs, so an unset name stays as text where that can be meant.
 Nothing is executed: ``$(...)`` and backticks are text.
 """
 
@@ -32,6 +33,8 @@ _OF_THE_JOB = lazy_pattern(r"SLURMD?_\w+|HOSTNAME|\w+_VISIBLE_DEVICES")
 """Variables whose values in the submitting process would be wrong in a job."""
 _CLIENT_OPTION = lazy_pattern(r"SBATCH_\w+|SLURM_ACCOUNT")
 """Variables that are kept from ``sbatch``, since they would override a script."""
+_LOADER_TOKENS = ("ORIGIN", "LIB", "PLATFORM")
+"""Names that the dynamic loader expands in variables such as ``LD_PRELOAD``; see ld.so(8)."""
 _ORIGINAL = "TOKENMILL_ORIGINAL_"
 """Prefix under which a job keeps the value that a variable had before the site extended it."""
 _SECTION = r"((cpu_jobs|gpu_jobs|controllers|sections\..+)\.)?"
@@ -48,7 +51,8 @@ _PATH_WORD = lazy_pattern(r"(--[\w-]+=|file:|)([$~/].*)", re.DOTALL)
 
 class _Reference(NamedTuple):
     name: str
-    default: str | None = None
+    default: str | None
+    written: str
 
 
 def _split(text: str, where: object = "") -> list[str | _Reference]:
@@ -72,7 +76,8 @@ def _split(text: str, where: object = "") -> list[str | _Reference]:
         elif match[0].startswith("~") and match[0] != "~":
             literal += os.path.expanduser(match[0])
         else:
-            pieces += [literal, _Reference(match["bare"] or match["braced"] or "HOME", match["default"])]
+            name = match["bare"] or match["braced"] or "HOME"
+            pieces += [literal, _Reference(name, match["default"], match[0])]
             literal = ""
     return [*pieces, literal + text[position:]]
 
@@ -82,7 +87,7 @@ def _list_references(text: str, where: object = "") -> list[_Reference]:
     return outer + [inner for each in outer for inner in _list_references(each.default or "", where)]
 
 
-def _expand(text: str, known: Mapping[str, str], on_unset: Callable[[str], str]) -> str:
+def _expand(text: str, known: Mapping[str, str], on_unset: Callable[[_Reference], str]) -> str:
     words = []
     for piece in _split(text):
         if isinstance(piece, str):
@@ -92,7 +97,7 @@ def _expand(text: str, known: Mapping[str, str], on_unset: Callable[[str], str])
         elif piece.default is not None:
             words.append(_expand(piece.default, known, on_unset))
         else:
-            words.append(on_unset(piece.name))
+            words.append(on_unset(piece))
     return "".join(words)
 
 
@@ -157,16 +162,37 @@ def _without_own_list(name: str, text: str) -> str:
     return (before + after.removeprefix(":")).removesuffix(":") or text
 
 
-def _quote(text: str, name: str) -> str:
-    """Return the shell word for the value of a variable; the script ends if a reference is unset or empty."""
+def may_be_text(used: str, name: str, variables: Mapping[str, str]) -> bool:
+    """Return whether ``$used`` stays in the value of the variable ``name`` if it is unset, as in ``5 $usd``.
+
+    Otherwise it stops the job, which would write into a folder named ``$SCRATCH``, for example.
+    """
+    if used in variables or used == "TMPDIR" or _OF_THE_JOB.fullmatch(used):
+        return False
+    if name.startswith("LD_") and used in _LOADER_TOKENS:
+        return True
+    text = variables[name]
+    if any(each.default is not None for each in _list_references(text)):  # it was written to be expanded
+        return False
+    mentions = [word for word in text.split() if re.search(rf"\$\{{?{used}\b", word)]
+    if any("/" in word for word in mentions):
+        return False
+    return not (used.isupper() and text.startswith("$"))
+
+
+def _quote(text: str, name: str, variables: Mapping[str, str]) -> str:
+    """Return the shell word for a part of a variable's value; see ``may_be_text`` for unset references."""
     words = []
     for piece in _split(text):
         if isinstance(piece, str):
             words.append(shlex.quote(piece) if piece else "")
-        elif piece.default is None:
+        elif piece.default is not None:
+            # An assignment splits no words, and in double quotes the default would keep its own quotes.
+            words.append(f"${{{piece.name}:-{_quote(piece.default, name, variables)}}}")
+        elif may_be_text(piece.name, name, variables):
+            words.append(f"${{{piece.name}:-{shlex.quote(piece.written)}}}")
+        else:
             words.append(f'"${{{piece.name}:?is not set, but variables.{name} of the site needs it}}"')
-        else:  # an assignment splits no words, and in double quotes the default would keep its own quotes
-            words.append(f"${{{piece.name}:-{_quote(piece.default, name)}}}")
     return "".join(words) or "''"
 
 
@@ -180,11 +206,12 @@ def export_lines(variables: Mapping[str, str]) -> list[str]:
     for name in sort_variables(variables):
         before, after = _split_extension(name, variables[name])
         if before:
-            word = f'{_quote(before[:-1], name)}"${{{name}:+:${name}}}"{_quote(after, name) if after else ""}'
+            end = _quote(after, name, variables) if after else ""
+            word = f'{_quote(before[:-1], name, variables)}"${{{name}:+:${name}}}"{end}'
         elif after:
-            word = f'"${{{name}:+${name}:}}"{_quote(after[1:], name)}'
+            word = f'"${{{name}:+${name}:}}"{_quote(after[1:], name, variables)}'
         else:
-            word = _quote(variables[name], name)
+            word = _quote(variables[name], name, variables)
         lines.append(f"export {name}={word}")
     return lines
 
@@ -222,7 +249,7 @@ def predict_variables(variables: Mapping[str, str]) -> dict[str, str]:
     known = _read_shell()
     for name in sort_variables(variables):
         text = variables[name] if name in known else _without_own_list(name, variables[name])
-        known[name] = _expand(text, known, lambda unset: f"${{{unset}}}")
+        known[name] = _expand(text, known, lambda unset: f"${{{unset.name}}}")
     return {name: known[name] for name in variables}
 
 
@@ -236,16 +263,16 @@ def list_passed_references(variables: Mapping[str, str]) -> list[str]:
     ]
 
 
-def find_unset_references(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return each name that neither this shell nor SLURM sets, with a variable of the site that needs it."""
+def find_unset_references(variables: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return each name that neither this shell nor SLURM sets, with the site's variables that refer to it."""
     known = {*_read_shell(), "TMPDIR"}
-    unset = {}
+    unset: dict[str, list[str]] = {}
     for name in sort_variables(variables):
         for piece in _split(_without_own_list(name, variables[name])):
             if isinstance(piece, _Reference) and piece.default is None and piece.name not in known:
-                unset[piece.name] = name
+                unset.setdefault(piece.name, []).append(name)
         known.add(name)
-    return {used: name for used, name in unset.items() if not _OF_THE_JOB.fullmatch(used)}
+    return {used: names for used, names in unset.items() if not _OF_THE_JOB.fullmatch(used)}
 
 
 # The site's paths
@@ -277,6 +304,16 @@ def _refuse_client_options(text: str, where: Place) -> None:
             )
 
 
+def _is_literal(text: str, reference: _Reference, where: Place) -> bool:
+    """Return whether an unset reference is part of a comment, or of the name of a file that exists."""
+    if where.path[-2:] == ("flags", "comment"):
+        return may_be_text(reference.name, "comment", {"comment": text})
+    start, written, rest = text.partition(reference.written)
+    path = start + written + re.split("[/:]", rest)[0]
+    # A relative folder named $SCRATCH is what a job without the variable has left behind.
+    return os.path.isabs(path) and os.path.lexists(path)
+
+
 def expand_paths(
     values: Mapping[str, Any], variables: Mapping[str, str], place: Place
 ) -> tuple[dict[str, Any], list[str]]:
@@ -290,7 +327,10 @@ def expand_paths(
     needed: list[str] = []
 
     def expand(text: str, where: Place) -> str:
-        def refuse(name: str) -> str:
+        def keep_or_refuse(reference: _Reference) -> str:
+            if _is_literal(text, reference, where):
+                return reference.written
+            name = reference.name
             fix = f"export {name}=VALUE, or write ${{{name}:-DEFAULT}}; $$ is a dollar sign"
             if _OF_THE_JOB.fullmatch(name) or name in variables:
                 fix = "write the path without it, since paths are expanded before a job starts"
@@ -298,7 +338,7 @@ def expand_paths(
 
         _refuse_client_options(text, where)
         needed.extend(name for name in _list_needed(text, where) if name != "HOME")  # all jobs get HOME
-        return _expand(text, known, refuse)
+        return _expand(text, known, keep_or_refuse)
 
     return _map_paths(values, place, expand), needed
 
