@@ -183,16 +183,15 @@ def test_the_plan_counts_the_time_of_the_script(time, monkeypatch):
     assert any("replaces the request of split" in line for line in plan.summary["warnings"])
 
 
-def test_a_new_gang_with_idle_gpus_is_refused():
+def test_a_gang_with_idle_gpus_gets_a_warning():
     kind = JobKind(role="sft", is_built_in=True)
     job = replace(GANG, resources=Resources(tasks=2, gpus=4), declared_kind=kind)
-    with pytest.raises(ConfigError, match="--gpus 8"):
-        check_gpus_per_task(job, has_begun=False)
-    assert len(check_gpus_per_task(job, has_begun=True)) == 1
-    assert check_gpus_per_task(replace(job, declared_kind=JobKind(role="sft")), has_begun=False) == []
+    [warning] = check_gpus_per_task(job)
+    assert "3 would be idle: to use 8 GPUs, write --gpus 8" in warning
+    assert check_gpus_per_task(replace(job, declared_kind=JobKind(role="sft"))) == []
     parts = Resources(tasks=2, parts=(GangPart(ranks=1), GangPart(ranks=1, gpus=2)))
-    with pytest.raises(ConfigError, match="parts"):
-        check_gpus_per_task(replace(job, resources=parts), has_begun=False)
+    [warning] = check_gpus_per_task(replace(job, resources=parts))
+    assert "parts" in warning
 
 
 @pytest.mark.parametrize(
@@ -210,7 +209,7 @@ def test_a_new_gang_with_idle_gpus_is_refused():
 def test_an_array_with_idle_gpus_gets_a_warning(role, config, is_idle):
     kind = JobKind(role=role, is_built_in=True)
     job = Job(name="a", entry="a.b", config=config, resources=Resources(gpus=4), declared_kind=kind)
-    assert bool(check_gpus_per_task(job, has_begun=False)) == is_idle
+    assert bool(check_gpus_per_task(job)) == is_idle
 
 
 @pytest.mark.not_quick

@@ -43,7 +43,7 @@ from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.keys.written import find_origin, is_overridden
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
-from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
+from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.graph import Node, lay_out, source_of
 from tokenmill.run_folder.jobs.hardware import Hardware, read_run_hardware
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
@@ -311,7 +311,7 @@ def _check_jobs(
     origins = _origins(recipe, _written(nodes, complete))
     for job in recipe.jobs:  # first, since the other checks of any job may need the layers
         if job.name not in complete:
-            idle = check_gpus_per_task(job, has_begun=is_job(nodes[job.name].folder.url))
+            idle = check_gpus_per_task(job)
             for warning in (*idle, *check_stored_layers(recipe, job, origins[job.name], has_file=has_file)):
                 warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}

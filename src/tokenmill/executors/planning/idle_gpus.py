@@ -3,18 +3,15 @@
 import math
 import shlex
 
-from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
 
 
-def check_gpus_per_task(job: Job, *, has_begun: bool) -> list[str]:
+def check_gpus_per_task(job: Job) -> list[str]:
     """Return a warning if tasks would hold GPUs that they do not use.
 
-    Raises:
-        ConfigError: the job is a new gang. An array or an on-policy training only gets the warning, since a
-            custom block or reward function may load a model onto another GPU.
+    It is no error, since the results are right, and custom code may load a model onto another GPU.
     """
     asked = job.resources
     gpus = max((part.gpus for part in asked.parts), default=asked.gpus)
@@ -22,16 +19,7 @@ def check_gpus_per_task(job: Job, *, has_begun: bool) -> list[str]:
     if gpus <= usable:
         return []
     what = f"each task asks for {gpus} GPUs and uses {usable}, so {gpus - usable} would be idle"
-    fix = _describe_fix(job, int(usable))
-    if job.layout != "gang" or has_begun or job.kind.role == "reinforcement":
-        return [f"{what}: {fix}"]
-    raise ConfigError(
-        what,
-        where=f"jobs.{job.name}.resources",
-        expected="gpus: 1, since this job runs one process per GPU",
-        got=f"tasks: {max(1, asked.tasks)}, gpus: {gpus}",
-        fix=fix,
-    )
+    return [f"{what}: {_describe_fix(job, int(usable))}"]
 
 
 def _count_usable_gpus(job: Job) -> float:
