@@ -251,3 +251,17 @@ def test_a_language_that_is_forgotten_gets_a_warning(caplog):
     assert not caplog.messages
     _warn_of_other_languages(run, load_web())
     assert caplog.messages[0].endswith("--set 'language=[de,en]'")
+
+
+def test_code_hashes_licence_headers_if_the_earlier_run_did(folder, tmp_path, caplog):
+    (tmp_path / "a.py").write_text("a = 1\n")
+    theirs = folders_of(str(folder / "one"))["signatures"].job.config
+    settings = [f"inputs.code={tmp_path}", f"inputs.earlier={folder}/one"]
+    settings += [f"jobs.signatures.config.{key}={theirs[key]}" for key in ("num_bands", "rows_per_band")]
+    option = "jobs.signatures.config.skip_licence_headers"
+    written = recipes.load_recipe("code", [*settings, f"{option}=false"])
+    assert "licence headers" not in caplog.text
+    assert recipes.load_recipe("code", settings).jobs == written.jobs
+    assert "licence headers" in caplog.text
+    with pytest.raises(ConfigError, match="skip_licence_headers"):
+        recipes.load_recipe("code", [*settings, f"{option}=true"])

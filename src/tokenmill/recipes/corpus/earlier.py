@@ -25,7 +25,7 @@ from tokenmill.listing.input_files import short_names
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.code.inputs import list_by_repository
-from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.files.paths import is_run
@@ -86,6 +86,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     draft = draft.with_job(buckets, {**draft.jobs[buckets], "config": options})
     draft = draft.rewired(buckets, {"index": INPUT})
     signing = draft.inputs_of(buckets).get("signatures", "").partition(".")[0]
+    draft = _with_licence_headers(draft, runs, signing)
     check = functools.partial(_refuse_other_hashes, runs, signing, where)
     warn = functools.partial(_warn_of_other_languages, runs[0])
     draft = replace(draft, late_checks=(*draft.late_checks, check, warn))
@@ -187,6 +188,24 @@ def _read_run(text: str, draft: RecipeDraft) -> _EarlierRun:
 def _list_tokenizer_jobs(run: _EarlierRun) -> list[JobFolder]:
     folders = run.folders.values()
     return [each for each in folders if each.job.kind.is_built_in_for("tokenizer", "tokenizer_import")]
+
+
+def _with_licence_headers(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str) -> RecipeDraft:
+    """Hash licence headers if all the runs did, as before 0.6.0, unless the user has set the option."""
+    key = "skip_licence_headers"
+    if not is_shipped(draft.place.source) or any(key in override for override in draft.overrides):
+        return draft
+    options = draft.jobs.get(signing, {}).get("config")
+    if not isinstance(options, Mapping) or not options.get(key):
+        return draft
+    if any(_get(run.signatures.job.config, key) for run in runs):
+        return draft
+    _log.warning(
+        "warning: the MinHash signatures of %s include licence headers, so those of this run do too. Short "
+        "files with the same header may count as duplicates. To accept that: --set %s=false",
+        *(runs[0].url, key),
+    )
+    return draft.with_job(signing, {**draft.jobs[signing], "config": {**options, key: False}})
 
 
 def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, recipe: Recipe) -> None:
