@@ -375,3 +375,28 @@ def test_the_flags_that_generate_names_work(save):
         of_generate(piece, encoding="cp1252")
     assert of_generate(piece, encoding="cp1252", prompt_column="ask") == [{"text": "Café für Zoë"}]
     assert of_generate(save("a.json", b'["a", "b"]')) == [{"text": "a"}, {"text": "b"}]
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.tsv", "a.jsonl", "a.json"])
+@pytest.mark.parametrize(
+    "lines", [["Why?"], ["Once upon a time", "Well, well, well", "Add 1,000"], ["Hi, who is it?", "Yes, me"]]
+)
+def test_plain_prompts_may_have_any_ending_as_in_release_0_6(save, name, lines, capsys):
+    piece = save(name, "\n".join(lines).encode())
+    assert of_generate(piece) == [{"text": line} for line in lines]
+    assert "read as one prompt" in capsys.readouterr().err
+    with pytest.raises(TokenmillError):
+        of_generate(piece, prompt_column="ask")
+
+
+def test_a_plain_removal_list_may_be_named_as_json(save):
+    assert of_removal(save("a.jsonl", b"1234\nLee, Ann\n")) == [{"text": "1234"}, {"text": "Lee, Ann"}]
+
+
+@pytest.mark.parametrize("read", [of_generate, of_removal])
+@pytest.mark.parametrize(
+    ("name", "content"), [("a.jsonl", b'xt": "a"}\n{"text": "b"}\n'), ("a.csv", b"No.,Your view?\n1,Fine\n")]
+)
+def test_unusable_rows_are_no_plain_list(save, read, name, content):
+    with pytest.raises(TokenmillError):
+        read(save(name, content))

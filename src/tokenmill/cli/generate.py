@@ -266,10 +266,40 @@ def _read_rows(file: str, options: GenerateOptions) -> list[dict[str, Any]]:
         encoding=options.encoding, sheet=options.sheet, known_columns=_list_columns(options)
     )
     records = read_strictly(find_whole_piece(storage.absolute(file)), config, "--{} {}")
-    rows = [record if isinstance(record, dict) else {"prompt": record} for _, record in records]
+    try:
+        rows = [record if isinstance(record, dict) else {"prompt": record} for _, record in records]
+    except InputError:
+        if _accept_plain_list(file, options):
+            return []
+        raise
+    if rows and _find_column(rows[0], options):
+        return rows
+    if _accept_plain_list(file, options):
+        return []
     if not rows:
         raise InputError("no prompt in the file", where=file)
     return rows
+
+
+def _accept_plain_list(file: str, options: GenerateOptions) -> bool:
+    """Return whether a file that has failed as rows can be read as lines, and warn if so."""
+    from tokenmill.data.rows import is_plain_list
+
+    if options.prompt_column or options.sheet:
+        return False
+    if not is_plain_list(storage.absolute(file), _list_columns(options)):
+        return False
+    print_note(
+        f"warning: each line of {file} is read as one prompt; if it has a header: --prompt-column NAME"
+    )
+    return True
+
+
+def _find_column(row: dict[str, Any], options: GenerateOptions) -> str:
+    """Return the name of the column with the prompts; empty if there is none."""
+    spellings = {name.lower(): name for name in row}
+    found = [name if name in row else spellings.get(name.lower()) for name in _list_columns(options)]
+    return next(filter(None, found), "")
 
 
 def _list_columns(options: GenerateOptions) -> tuple[str, ...]:
@@ -282,10 +312,8 @@ def _take_prompts(
     """Return the prompt of each row; without rows, those of a plain file or of standard input."""
     if not rows:
         return _read_prompts(file, options.encoding)
-    spellings = {name.lower(): name for name in rows[0]}
     wanted = _list_columns(options)
-    found = [name if name in rows[0] else spellings.get(name.lower()) for name in wanted]
-    column = next(filter(None, found), "")
+    column = _find_column(rows[0], options)
     if not column:
         raise InputError(
             "no column holds the prompts",

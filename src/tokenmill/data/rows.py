@@ -10,6 +10,7 @@ prompts or a removal list must not lose a single row.
 
 import io
 import logging
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple, cast
 from tokenmill import storage
 from tokenmill.data.document import Document
 from tokenmill.data.formats.columns import object_of
+from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import Account, Format, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.readers import read_as, read_batches
@@ -31,6 +33,8 @@ _TITLE_WARNING = (
     "%s: rows above the name of its only column were skipped as a title: %d. If they are data, put the "
     "column's name in the first row."
 )
+_CELL_BORDER = re.compile(r'\t|[,;|](?! )|^"')
+"""In a sentence, a space follows a comma."""
 _log = logging.getLogger(__name__)
 
 
@@ -89,6 +93,27 @@ def is_table(name: str) -> bool:
     (True, True, False)
     """
     return has_rows(name) and find_type(name).format != "jsonl"
+
+
+def is_plain_list(url: str, columns: Iterable[str]) -> bool:
+    """Return whether a file that is named as JSON or CSV has only lines of text, and no header.
+
+    Before 0.7.0, lists of prompts and of removals were read as lines under any name. Ask only after the file
+    has failed as rows. ``columns`` are the names that a header would have.
+    """
+    file_format = find_type(url).format
+    if file_format not in ("jsonl", "csv"):
+        return False
+    lines = [line.strip() for line in text_lines(url) if line.strip()]
+    if not lines:
+        return False
+    if file_format == "jsonl":
+        return not any(line.startswith(("{", "[", '"')) for line in lines)
+    names = [name.strip().lower() for name in re.split("[,;|]", lines[0])]
+    if set(columns).intersection(names) or all(name.isidentifier() for name in names):
+        return False
+    num_rows = sum(1 for line in lines if _CELL_BORDER.search(line))
+    return 2 * num_rows < len(lines)
 
 
 def find_whole_piece(url: str) -> Piece:

@@ -6,7 +6,7 @@ from typing import Any
 
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.data.rows import REPAIR_FIX, find_whole_piece, has_rows, read_strictly
+from tokenmill.data.rows import REPAIR_FIX, find_whole_piece, has_rows, is_plain_list, read_strictly
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.listing.file_types import find_type
 
@@ -29,10 +29,18 @@ def read_list(url: str, columns: Sequence[str], notes: list[str]) -> Iterator[tu
         ConfigError: it is not clear which cells are the entries.
     """
     if not has_rows(url):
-        yield from ((f"{url}, line {number}", line) for number, line in enumerate(text_lines(url), 1))
+        yield from _read_lines(url)
         return
     ignored: dict[str, None] = {}
-    rows = list(_read_rows(url, columns))
+    try:
+        rows = list(_read_rows(url, columns))
+    except InputError:
+        # Read as lines, the rows of a broken table would match nothing, and the documents would stay.
+        if find_type(url).format != "jsonl" or not is_plain_list(url, columns):
+            raise
+        notes.append(f"{url} is not JSON, so each line counts as an entry.")
+        yield from _read_lines(url)
+        return
     for number, row in enumerate(rows, 1):
         where = f"{url}, row {number}"
         cells = _choose_cells(row, columns, where)
@@ -46,6 +54,11 @@ def read_list(url: str, columns: Sequence[str], notes: list[str]) -> Iterator[tu
             f"These columns of {url} are not used: {', '.join(ignored):.200}. To remove by one of them "
             f"too, also name it {columns[0]}, or give it as a list of its own."
         )
+
+
+def _read_lines(url: str) -> Iterator[tuple[str, str]]:
+    for number, line in enumerate(text_lines(url), 1):
+        yield f"{url}, line {number}", line
 
 
 def _read_rows(url: str, columns: Sequence[str]) -> Iterator[dict[str, Any]]:
