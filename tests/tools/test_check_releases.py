@@ -1,5 +1,6 @@
 """tools/check_releases passes in a clone, fails when a promise is broken, and says what it skips."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -10,6 +11,14 @@ import yaml
 from tools.lib.manual_pages import GENERATED_NOTICE
 from tools.lib.program import ROOT
 from tools.lib.releases.history import RELEASES, explain_absence
+from tools.lib.releases.manual.commands import Page, adapt_command
+from tools.lib.releases.manual.comparison import (
+    Correction,
+    check_floor,
+    compare_pages,
+    compare_results,
+    remove_corrected,
+)
 from tools.lib.releases.new_names import find_undocumented
 from tools.lib.releases.offers import compare_offers, describe_call, list_public_names
 from tools.lib.releases.outputs import find_differences
@@ -72,6 +81,47 @@ def test_a_new_name_needs_the_manual_and_a_moved_one_does_not(tmp_path, page, te
     assert found == ([] if is_named else ["tokenmill.html.units.new"])
 
 
+def make_result(value, code=0):
+    return {"code": code, "stdout": json.dumps(value)}
+
+
+@pytest.mark.parametrize(
+    ("now", "faults"),
+    [
+        (make_result({"rows": [{}, {"metric": "loss", "after": 2, "new": 1}], "new": 1}), []),
+        (make_result({"rows": [{"metric": "loss"}], "after": 1}), ["rows.[].after is lost"]),
+        (make_result({"rows": [{"metric": "bits", "after": 1}]}), ["rows.[].metric=loss is lost"]),
+        (make_result({"rows": {"metric": "loss", "after": 1}}), ["rows.[] is lost"]),
+        ({"code": 0, "stdout": 'a note\n{"rows": []}'}, ["rows is lost"]),
+        (make_result({}, code=2), ["the exit code was 0 and is 2"]),
+    ],
+)
+def test_a_command_keeps_its_exit_code_and_may_only_add_keys(now, faults):
+    assert compare_results(make_result({"rows": [{"metric": "loss", "after": 1}]}), now) == faults
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "outcome", "is_enough"),
+    [
+        ("tokenmill status", 0, "succeeded on both sides", True),
+        ("tokenmill status", 1, "failed on both sides", False),
+        ("tokenmill ui", 0, "skipped: it serves until it is stopped", False),
+    ],
+)
+def test_failed_and_skipped_commands_prove_nothing(line, code, outcome, is_enough):
+    results = {"page:1": make_result({}, code)}
+    _, outcomes = compare_pages([Page("page", [adapt_command(line)], {})], results, results)
+    assert list(outcomes.values()) == [outcome]
+    assert (check_floor(outcomes) == []) == is_enough
+
+
+def test_a_correction_allows_only_its_own_difference():
+    faults = {"status": ["a is lost", "b is lost"], "report": ["a is lost"]}
+    correction = Correction(releases=("0.5",), command="status", difference="a is lost", reason="")
+    assert remove_corrected(faults, correction) == 1
+    assert faults == {"status": ["b is lost"], "report": ["a is lost"]}
+
+
 def test_without_git_the_fix_is_named(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "install git" in explain_absence(ROOT, RELEASES[0])
@@ -102,6 +152,12 @@ def test_a_clone_checks_itself(tmp_path):
     assert (code, output.count("ok  0.4")) == (0, 2), output
 
 
+def plant(clone, name, old, new):
+    path = clone / "src/tokenmill" / name
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
 BREAKS = {
     "name": ("0.1", "offers", "moved.txt", "cli.keeping:gc cli.gc:gc\n", "", "cli.keeping.gc: is gone"),
     "format": (
@@ -121,12 +177,25 @@ BREAKS = {
 def test_a_broken_promise_is_found(tmp_path, kind):
     release, only, name, old, new, expected = BREAKS[kind]
     clone = make_clone(tmp_path, "--shared", ROOT)
-    path = clone / "src/tokenmill" / name
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new))
+    plant(clone, name, old, new)
     code, output = check(clone, "--releases", release, "--only", only)
     assert code == 1, output
     assert expected in output
+
+
+@pytest.mark.slow
+def test_a_changed_exit_code_and_moved_keys_are_found(tmp_path):
+    clone = make_clone(tmp_path, "--shared", ROOT)
+    call = "function(**values)\n"
+    plant(clone, "cli/command.py", call, f"{call}{' ' * 16}if function.__name__ == 'resume': sys.exit(3)\n")
+    plant(clone, "cli/status.py", '"is_lower_bound":', '"is_minimum":')
+    plant(clone, "alignment/verdict/summary.py", 'tuning["heldout"]', 'tuning["options"]["heldout"]')
+    code, output = check(clone, "--releases", "0.6", "--only", "manual", "--pages", "concepts")
+    assert code == 1, output
+    assert "tokenmill resume runs/sft: the exit code was 0 and is 3" in output
+    assert "tokenmill status runs/sft: is_lower_bound is lost" in output
+    assert "index.json: tuning.heldout is lost" in output
+    assert "tokenmill plan" not in output
 
 
 @pytest.mark.slow

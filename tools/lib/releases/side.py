@@ -42,16 +42,20 @@ def build_environment(checkout: Path, folder: Path) -> dict[str, str]:
     return variables
 
 
-def call_side(checkout: Path, folder: Path, module: str, function: str) -> Any:
-    """Return the result of a function of this package under the tokenmill of a checkout."""
+def call_side(
+    checkout: Path, folder: Path, module: str, function: str, variables: dict[str, str] | None = None
+) -> Any:
+    """Return the result of a function of this package under the tokenmill of a checkout.
+
+    ``variables`` replace those of ``build_environment``.
+    """
     log = folder / f"{function}.log"
     command = [sys.executable, "-c", "from tools.lib.releases.side import main; main()", module, function]
-    variables = build_environment(checkout, folder)
     with log.open("w") as file:
         done = subprocess.run(
             command,
             cwd=folder,
-            env=variables,
+            env=variables or build_environment(checkout, folder),
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,
