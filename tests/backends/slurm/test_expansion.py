@@ -163,3 +163,8 @@ def test_a_comment_and_an_existing_path_keep_their_dollar_signs(load, tmp_path):
     site = load(python=python, flags={"comment": "$usd"})
     assert (site.python, site.flags["comment"]) == (python, "$usd")
     assert load(**site_file_values(site)) == site
+
+
+def test_a_tilde_never_stays_as_text():
+    with pytest.raises(subprocess.CalledProcessError):
+        start_job(Site(name="lab", setup=("unset HOME",), variables={"A": "~/hf"}))

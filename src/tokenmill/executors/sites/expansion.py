@@ -167,7 +167,7 @@ def may_be_text(used: str, name: str, variables: Mapping[str, str]) -> bool:
 
     Otherwise it stops the job, which would write into a folder named ``$SCRATCH``, for example.
     """
-    if used in variables or used == "TMPDIR" or _OF_THE_JOB.fullmatch(used):
+    if used in variables or used in ("HOME", "TMPDIR") or _OF_THE_JOB.fullmatch(used):
         return False
     if name.startswith("LD_") and used in _LOADER_TOKENS:
         return True
