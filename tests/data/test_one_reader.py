@@ -400,3 +400,9 @@ def test_a_plain_removal_list_may_be_named_as_json(save):
 def test_unusable_rows_are_no_plain_list(save, read, name, content):
     with pytest.raises(TokenmillError):
         read(save(name, content))
+
+
+def test_a_table_with_cells_of_many_lines_is_no_plain_list(save):
+    content = b'Ticket no,Mail body\n1,"Dear all\nIt broke.\nPlease help.\nThanks\nAnn"\n'
+    with pytest.raises(TokenmillError, match="--prompt-column"):
+        of_generate(save("a.csv", content))
