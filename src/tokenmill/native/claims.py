@@ -15,6 +15,8 @@ __all__: list[str] = []
 
 _own: set[Path] = set()
 """The claims of this process and of its parent, for which it must not wait."""
+_locked_kernels: set[str] = set()
+"""The kernels that this process is compiling, and for which others may be waiting."""
 
 
 def claim(path: Path) -> bool:
@@ -32,14 +34,30 @@ def release(path: Path) -> None:
 
 
 def is_claimed(path: Path) -> bool:
-    """Return whether to wait for a file; a process with claims never does, or two could deadlock."""
-    return not _own and not (_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB) and _lock(path, fcntl.LOCK_UN))
+    """Return whether to wait for a file that another process has claimed."""
+    # The claimant, or one of its children, may be waiting for what this process holds. The system does not
+    # notice such a deadlock, since a claimant waits for its children through a pipe.
+    if _own or _locked_kernels:
+        return False
+    if not _lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB):
+        return True
+    _lock(path, fcntl.LOCK_UN)
+    return False
 
 
 def wait_for_claim(path: Path) -> None:
     """Return when no other process has a claim on a file."""
     _lock(path, fcntl.LOCK_SH)
     _lock(path, fcntl.LOCK_UN)
+
+
+def lock_kernel(folder: Path, name: str, operation: int) -> None:
+    """Take or release the lock that a process holds while it compiles a kernel."""
+    lock_name(folder, name, operation)
+    if operation == fcntl.LOCK_UN:
+        _locked_kernels.discard(name)
+    else:
+        _locked_kernels.add(name)
 
 
 def _lock(path: Path, operation: int) -> bool:

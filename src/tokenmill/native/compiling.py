@@ -132,7 +132,7 @@ class ForkingCache:
     def _lock(self, operation: int, sig: Any) -> None:
         """Lock or unlock a kernel; without file locking, two children may compile the same one."""
         name = f"{self.kernel.__module__}.{self.kernel.__qualname__}{sig}"
-        claims.lock_name(Path(self._cache.cache_path), name, operation)
+        claims.lock_kernel(Path(self._cache.cache_path), name, operation)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cache, name)
