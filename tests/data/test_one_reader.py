@@ -406,3 +406,8 @@ def test_a_table_with_cells_of_many_lines_is_no_plain_list(save):
     content = b'Ticket no,Mail body\n1,"Dear all\nIt broke.\nPlease help.\nThanks\nAnn"\n'
     with pytest.raises(TokenmillError, match="--prompt-column"):
         of_generate(save("a.csv", content))
+
+
+def test_a_table_that_is_named_as_json_is_no_removal_list(save):
+    with pytest.raises(TokenmillError):
+        of_removal(save("a.jsonl", b"id,reason\n17,request\n"))

@@ -107,12 +107,12 @@ def is_plain_list(url: str, columns: Iterable[str]) -> bool:
     lines = [line.strip() for line in text_lines(url) if line.strip()]
     if not lines:
         return False
+    if all(_CELL_BORDER.search(line) for line in lines[:2]):  # a table, even if its cells have many lines
+        return False
     if file_format == "jsonl":
         return not any(line.startswith(("{", "[", '"')) for line in lines)
     names = [name.strip().lower() for name in re.split("[,;|]", lines[0])]
     if set(columns).intersection(names) or all(name.isidentifier() for name in names):
-        return False
-    if all(_CELL_BORDER.search(line) for line in lines[:2]):  # a table, even if its cells have many lines
         return False
     num_rows = sum(1 for line in lines if _CELL_BORDER.search(line))
     return 2 * num_rows < len(lines)
