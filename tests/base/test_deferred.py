@@ -79,7 +79,9 @@ def test_all_lazy_patterns_compile():
         if "import lazy_pattern" in path.read_text("utf-8"):
             parts = path.relative_to(package.parent).with_suffix("").parts
             importlib.import_module(".".join(parts).removesuffix(".__init__"))
+    gc.unfreeze()  # conftest.py has frozen what the collection imported, and get_objects would miss that
     patterns = [value for value in gc.get_objects() if type(value) is deferred._LazyPattern]
+    gc.freeze()
     assert patterns
     assert all(pattern.groups >= 0 for pattern in patterns)
 
