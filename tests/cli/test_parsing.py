@@ -30,6 +30,7 @@ ACCEPTED = [
     ("status runs/sft --job sft", "status runs/sft --job sft"),
     ("status runs/sft --format json", "status runs/sft --json"),
     ("ls", "status"),
+    ("checkpoints sft", "status runs/sft --checkpoints"),
     ("squeue", "status"),
     ("sacct runs/sft", "status runs/sft"),
     ("watch runs/sft", "status runs/sft --watch"),
@@ -175,6 +176,10 @@ ANSWERED = [
     ("cancel --all", "cancel runs/sft"),
     ("show dpo", "recipes dpo"),
     ("stats", "status"),
+    ("rnu a", "run a"),
+    ("plam a", "plan a"),
+    ("gener a", "generate a"),
+    ("resubmit a", "resume a"),
     ("train --data my-texts", "run own-model --data my-texts"),
     (
         "serve runs/sft --served-model-name mine --gpu-memory-utilization 0.8",
@@ -443,3 +448,30 @@ def test_an_adapter_is_offered_as_the_model_only_on_its_own_base(line, answer):
     parse(answer)
     for other in (line.replace("a/base", "a/other"), f"{line} --lora second", f"{line} --revision b"):
         assert "Try `" not in invoke(other, 2).stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "way"),
+    [
+        ("count a.jsonl --tokenizer b", "run tokens --data"),
+        ("move a b", "`mv RUN NEW`"),
+        ("rerun a --seed 7", "record RUN"),
+        ("run runs/sft --seed 7", "record RUN"),
+        ("resume a --from-step 4 --lr 1e-4 --run-dir b", "cp -a"),
+        ("resume a -o b", "cp -a"),
+        ("show sft --dropped", "inspect RUN"),
+    ],
+)
+def test_a_guess_without_an_equivalent_is_answered_with_the_way_to_do_it(line, way):
+    message = invoke(line, 2).stderr
+    assert way in message
+    assert "Try `" not in message
+
+
+def test_the_meaning_of_n_is_stated():
+    assert "not the number of answers" in invoke("generate a Hi -n 3").stderr
+
+
+@pytest.mark.parametrize("word", ["import", "detach", "tokenizer"])
+def test_another_word_is_not_taken_for_a_typo(word):
+    assert "Did you mean" not in invoke(f"{word} a", 2).stderr

@@ -88,6 +88,8 @@ def project(tmp_path, monkeypatch):
 
 SAME = {
     "dedup --output-format parquet": "jobs.dedup.config.writer.format=parquet",
+    "dedup --ngram 13": "ngram_words=13",
+    "llama-135m --scheduler cosine": "schedule.shape=cosine",
     "sft --save-total-limit 2": "",
     "sft --packing --resume --attn_implementation sdpa --logging_steps 10": "",
     "llama-135m --packing best_fit": "packing=best_fit",
@@ -225,6 +227,11 @@ REFUSED = {
     "sft --nice 5": 'nice: "5"',
     "sft --gpus 6 --mem 60G": "--gpus 6 --mem 60G --nodes 2",
     "sft --patience-steps 3": "similar name.*tokenmill fields sft sft",
+    "sft --extra-steps 4": "--steps TOTAL",
+    "sft --freeze-layers 4": "optimizer.rules",
+    "tokens --add-data a": "--data OLD NEW",
+    "batch --choices a,b": "enum",
+    "documents --min-words 9": "gopher_quality",
     "sft --job sft": "no flag changes",
     "llama-8b --epochs 2": "--steps N",
     "llama-8b --model gpt2": "run continue-pretraining",

@@ -16,7 +16,6 @@ is one block on stderr; the exit code is 1, or 2 for wrong usage. The work that 
 """
 
 import atexit
-import difflib
 import importlib
 from collections.abc import Iterator
 from gc import freeze, set_threshold  # the submodule cli.gc would replace a global named gc
@@ -29,7 +28,7 @@ from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import use_utf8
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
-from tokenmill.cli.parsing.other_commands import advise_command, translate_command
+from tokenmill.cli.parsing.other_commands import advise_command, correct_typo, translate_command
 from tokenmill.cli.parsing.words import suggest
 from tokenmill.config.values import missing_package
 from tokenmill.errors import TokenmillError
@@ -95,8 +94,6 @@ _EXAMPLES = {
     "Inspect runs and data": "explain runs/own-model train",
     "Set up and maintain": "site mine --probe",
 }
-_MIN_TYPO_SIMILARITY = 0.65
-"""It admits two swapped letters in a command of three."""
 VERBS = {name: (name.replace("-", "_"), summary) for name, summary in COMMANDS.items()}
 """The module and the line of each command.
 
@@ -149,9 +146,9 @@ class _LazyGroup(TyperGroup):
                 return self.resolve_command(ctx, [*args[1:], "--help"])
             if advice := advise_command(args):
                 refuse_usage(ctx, f"No such command {name!r}. {advice}")
-            if near := difflib.get_close_matches(name, COMMANDS, 1, _MIN_TYPO_SIMILARITY):
-                meant = suggest([*near, *args[1:]])
-                refuse_usage(ctx, f"No such command {name!r}. Did you mean {near[0]!r}? {meant}")
+            if near := correct_typo(name, COMMANDS):
+                meant = suggest([near, *args[1:]])
+                refuse_usage(ctx, f"No such command {name!r}. Did you mean {near!r}? {meant}")
             if not name.startswith("-"):
                 refuse_usage(ctx, f"No such command {name!r}. Try `tokenmill --help` or `tokenmill recipes`.")
         return super().resolve_command(ctx, args)

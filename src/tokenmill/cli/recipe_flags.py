@@ -16,6 +16,7 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
+from tokenmill.cli.parsing.vocabulary import REPEATING
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
 from tokenmill.config import yaml_values
@@ -24,6 +25,7 @@ from tokenmill.recipes.flags.resources import split_gpu_type
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
@@ -200,6 +202,11 @@ def read_flag_overrides(
     return line.resolve(yaml_values.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
 
 
+def _is_local_run(word: str) -> bool:
+    """Return whether a word is the path of a run. A bare name means a recipe, even if a run has it too."""
+    return "/" in word and os.path.isdir(word) and is_run(os.path.abspath(word))
+
+
 def _is_file_name(path: str) -> bool:
     return bool(_FILE_ENDING.search(path)) and not os.path.isdir(path)
 
@@ -251,6 +258,12 @@ class RecipeCommand(TokenmillCommand):
             with show_errors(debug=False):
                 print_recipe_help(line.arguments[0], str(self.name))
             raise typer.Exit
+        if names_recipe and _is_local_run(line.arguments[0]):
+            refuse_usage(
+                ctx,
+                f"{line.arguments[0]} is a run, not a recipe. `tokenmill resume RUN` continues it. "
+                f"{REPEATING}",
+            )
         if names_recipe and len(line.arguments) > 1:
             recipe, *others = line.arguments
             example = shlex.join(["tokenmill", str(self.name), recipe, "--data", *others])

@@ -1,23 +1,28 @@
 """The commands of SLURM, TRL, lm-eval, vLLM, Ollama and the Hub's client, and what does their work here."""
 
+import difflib
 import itertools
 import os
 import re
 import shutil
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 
 from tokenmill.cli.parsing.path_values import find_run
-from tokenmill.cli.parsing.vocabulary import Advice
+from tokenmill.cli.parsing.vocabulary import AVERAGING, BRANCHING, REPEATING, Advice
 from tokenmill.cli.parsing.words import suggest
 from tokenmill.errors import TokenmillError
 
 __all__: list[str] = []
 
+_MIN_TYPO_SIMILARITY = 0.65
+"""It admits two swapped letters in a command of three."""
 SAME_COMMANDS = {
-    "evaluate": ("eval", "benchmark"),
+    "evaluate": ("eval", "evaluation", "benchmark"),
     "evaluate tasks": ("tasks", "benchmarks"),
     "status": ("ls", "list", "ps", "runs", "jobs", "queue", "squeue", "sacct"),
     "status --watch": ("watch", "monitor"),
+    "status --checkpoints": ("checkpoints",),
     "logs": ("log",),
     "gc": ("clean", "cleanup"),
     "cancel": ("scancel", "stop", "kill"),
@@ -26,7 +31,7 @@ SAME_COMMANDS = {
     "run dpo": ("dpo",),
     "run verifiable-rewards": ("grpo",),
     "generate": ("complete", "infer", "predict"),
-    "ui": ("dashboard", "plot", "curves", "compare", "diff"),
+    "ui": ("dashboard", "plot", "chart", "curves", "compare", "diff"),
     "report --metrics": ("metrics", "loss"),
     "evaluate --tasks=perplexity": ("ppl",),
     "repeat": ("reproduce",),
@@ -50,8 +55,8 @@ _ADVICE = {
         "export <MODEL> <model.gguf> --quantization q8_0",
     ),
     "merge": Advice(
-        "To average models or checkpoints, see 'Merge models' in docs/reference/pretraining.md. For LoRA, "
-        "the recipe `merge-adapter` takes a separate adapter, and `export` writes a run's merged model.",
+        f"{AVERAGING} For LoRA, the recipe `merge-adapter` takes a separate adapter, "
+        "and `export` writes a run's merged model.",
         "export <RUN> <merged>",
     ),
     "download pull": Advice(
@@ -61,9 +66,9 @@ _ADVICE = {
     "prune rm delete": Advice(
         "`gc` deletes the files that a run no longer needs; --dry-run only lists them.", "gc <runs> --dry-run"
     ),
-    "cache du": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
+    "cache du size": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
     "tensorboard": Advice("", "ui <runs> ..."),
-    "continue restart retry requeue": Advice("", "resume <RUN> ..."),
+    "continue restart retry requeue resubmit": Advice("", "resume <RUN> ..."),
     _SHOWING: Advice("`report RUN` shows the results of a run, and `status` lists the runs.", "status"),
     "recipe": Advice("", "recipes <sft>"),
     "init new": Advice("Begin with a copy of a recipe.", "recipes own-model --copy mine.yaml"),
@@ -74,6 +79,18 @@ _ADVICE = {
     "version": Advice("", "--version"),
 }
 """``<DEFAULT>`` takes the next argument that was typed, and ``...`` all remaining words."""
+_EXPLANATIONS = {
+    "rerun redo replay": REPEATING,
+    "cp copy clone fork branch": BRANCHING,
+    "mv move rename": "Stop the run, and move its folder with `mv RUN NEW`. All commands work there.",
+    "rollback rewind revert restore": "`tokenmill resume RUN --from-step N` goes back to a checkpoint.",
+    "average soup": AVERAGING,
+    "count count-tokens wc": "`tokenmill run tokens --data FILES --tokenizer MODEL` tokenizes documents, "
+    "and runs/tokens/report.html then shows the number of tokens.",
+    "cat head sample": "`inspect RUN` shows documents, `tokens FILE` decodes tokens, `samples RUN STEP` "
+    "shows a training's batch, and `generate MODEL` samples text.",
+}
+"""The answers to words for which no single command does what was typed."""
 
 
 def translate_command(words: Sequence[str]) -> list[str]:
@@ -144,12 +161,34 @@ def advise_command(words: Sequence[str]) -> str:
         name = "finetune"
     if name == "train" and arguments and arguments[0] in list_recipes():
         return suggest(["run", *rest])
+    if advice := _look_up_advice(name, arguments, options):
+        return advice
+    return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
+
+
+def _look_up_advice(name: str, arguments: Sequence[str], options: Sequence[str]) -> str:
+    for names, explanation in _EXPLANATIONS.items():
+        if name in names.split():
+            return explanation
     for names, advice in _ADVICE.items():
         if name in names.split():
             offered = _fill(advice.words, arguments, options)
             drops_words = not {*arguments, *options} <= set(offered)
             return f"{advice.reason} {suggest(offered, is_example=drops_words)}".lstrip()
-    return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
+    return ""
+
+
+def correct_typo(name: str, commands: Iterable[str]) -> str:
+    """Return the command that a word misspells or abbreviates; empty if there is none.
+
+    A word that differs in more than one letter has another meaning, such as import and report.
+    """
+    for command in difflib.get_close_matches(name, commands, cutoff=_MIN_TYPO_SIMILARITY):
+        extra = Counter(name) - Counter(command)
+        missing = Counter(command) - Counter(name)
+        if command.startswith(name) or max(extra.total(), missing.total()) <= 1:
+            return command
+    return ""
 
 
 def _names_model(words: list[str]) -> bool:

@@ -125,6 +125,15 @@ class Advice(NamedTuple):
     """Whether the command does the same without the option. If not, only ``words`` let one be offered."""
 
 
+AVERAGING = "To average models or checkpoints, see 'Merge models' in docs/reference/pretraining.md."
+BRANCHING = (
+    "To branch a stopped or finished training, copy its folder with `cp -a RUN NEW`, "
+    "and give the changed flags to `tokenmill resume NEW`."
+)
+REPEATING = (
+    "`tokenmill repeat RUN` computes a run again unchanged. For a variant, `tokenmill record RUN` prints "
+    "the run's command; change its values, and add a new --run-dir."
+)
 _MODEL_COMMANDS = "generate chat serve evaluate"
 ADAPTER_ADVICE = Advice("Give the adapter as the model; its adapter_config.json names the base model.")
 OPTION_ADVICE = {
@@ -149,7 +158,17 @@ OPTION_ADVICE = {
     ("serve", "--data-parallel-size"): Advice("A server splits one model over its GPUs.", "--gpus {}"),
     ("evaluate", "--dtype"): Advice("Choose auto, float32 or bfloat16."),
     ("evaluate", "--quantization --quantize --weights"): Advice("Choose int8, int4 or nf4."),
-    ("evaluate", "--metric --metrics"): Advice("Each task reports its own metrics."),
+    ("evaluate", "--metric --metrics"): Advice(
+        "Each task reports its own metrics. Your own rows get exact match, unless you choose a --judge."
+    ),
+    ("evaluate", "--compare-base --compare --baseline --base"): Advice(
+        "Name both models, as in `tokenmill evaluate before=BASE_MODEL after=RUN`."
+    ),
+    ("export", "--average --average-last"): Advice(AVERAGING),
+    ("repeat", "--seed --lr --steps --epochs"): Advice(REPEATING),
+    ("report", "--dropped --rejected"): Advice(
+        "`tokenmill inspect RUN` shows the dropped documents with their reasons.", is_flag=True
+    ),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
         "--gpus N gives the number of GPUs, and --gpu-type their type."

@@ -16,6 +16,7 @@ from tokenmill.cli.parsing.path_values import find_run, resolve_value
 from tokenmill.cli.parsing.vocabulary import (
     ADAPTER_ADVICE,
     ARGUMENT_NAMES,
+    BRANCHING,
     EXAMPLES,
     OPTION_ADVICE,
     OPTION_NAMES,
@@ -231,8 +232,10 @@ class CommandLine:
         return any(item.name in names for item in self._items)
 
     def list_notes(self) -> list[str]:
-        """Return a line for each option that is not needed, and for a folder that is named like a file."""
+        """Return a line for each needless or ambiguous option, and for a folder that is named like a file."""
         notes = [f"note: {name} changes nothing. {reason}" for name, reason in self._notes.items()]
+        if any((item.typed, item.name) == ("-n", "--max-new-tokens") for item in self._items):
+            notes.append("note: -n is --max-new-tokens, as in llama.cpp, and not the number of answers")
         return notes + [f"warning: {item.value} will be a folder" for item in self._find_misnamed_folders()]
 
     def _find_misnamed_folders(self) -> Iterator[_Item]:
@@ -267,9 +270,14 @@ class CommandLine:
                 words = [os.path.splitext(word)[0] if word == item.value else word for word in self.words()]
                 command = suggest([*self._command.split(), *words])
                 return f"{item.typed} names a folder here, but {item.value} looks like a file. {command}"
+        return self._explain_extra_argument()
+
+    def _explain_extra_argument(self) -> str:
         has_extra = any(not item.name for item in self._find_items(None))
         if has_extra and self.has("--api-key"):  # typer would print the word, which may be a second key
             return f"A server has one model, name and key. {suggest(['serve', 'MODEL', '--api-key', 'KEY'])}"
+        if has_extra and self._command == "resume" and self.has("--run-dir"):
+            return f"`resume` continues a run in its own folder. {BRANCHING}"
         if has_extra and self._command == "chat" and not self.has("--model"):
             return f"`generate` answers a single prompt. {suggest(['generate', '--chat', *self.words()])}"
         return ""

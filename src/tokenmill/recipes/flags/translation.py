@@ -34,6 +34,7 @@ from tokenmill.recipes.keys.standard import (
     RESOURCE_OPTIONS,
     STANDARD_OPTIONS,
     find_advice,
+    find_hint,
     find_standard_name,
 )
 from tokenmill.recipes.keys.walking import list_members
@@ -446,7 +447,7 @@ class _Translator:
         known = [each for each in known if not set(each[2:].split("-")) < set(name.split("-"))]
         known = [each for each in known if not is_opposite(name, each)]
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
-        fix = find_advice(name, " ".join(flag.words))
+        fix = find_advice(name, " ".join(flag.words)) or find_hint(name)
         if name == "dependency":
             self.corrections[flag] = []
         if name == "epochs" and self.outline.select_jobs("size"):
@@ -482,7 +483,9 @@ class _Translator:
         similar = ", ".join(f"--set {'.'.join(path)}=VALUE" for path in paths)
         job = next(iter(self.outline.select_jobs("training") or self.outline.jobs), "JOB")
         recipe = shlex.quote(self.recipe or str(self.outline.values.mapping.get("name")))
-        return (f"keys with a similar name: {similar}. " if similar else "") + (
+        return (
+            f"keys with a similar name, which may mean something else: {similar}. " if similar else ""
+        ) + (
             f"`tokenmill run {recipe} --help` lists the usual options, and "
             f"`tokenmill fields {recipe} {job}` all of that job"
         )

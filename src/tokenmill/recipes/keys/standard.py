@@ -93,7 +93,9 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "epsilon": StandardOption("RANGE", "Clipping of the policy's ratios.", "training:clip", "cliprange"),
     "epsilon-high": StandardOption("RANGE", "Its upper bound.", "training:clip_high"),
     "max-model-len": StandardOption("N", "Context length in generation.", "batch_generation:engine.seq_len"),
-    "ngram-size": StandardOption("N", "Words of an n-gram in MinHash.", "minhash:ngram_words", "n-grams"),
+    "ngram-size": StandardOption(
+        "N", "Words of an n-gram in MinHash.", "minhash:ngram_words", "n-grams ngram"
+    ),
     "num-bands": StandardOption("N", "Bands of MinHash.", "minhash:num_bands"),
     "hashes-per-bucket": StandardOption("N", "Hashes of each band.", "minhash:rows_per_band"),
     "language-threshold": StandardOption(
@@ -137,7 +139,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "NAME",
         "Shape of the learning rate schedule, such as cosine.",
         "training:schedule.shape,schedule",
-        "lr-scheduler-type lr-scheduler lr-schedule lr-decay-style",
+        "scheduler lr-scheduler-type lr-scheduler lr-schedule lr-decay-style",
     ),
     "optimizer": StandardOption(
         "NAME", "Optimizer, such as adamw or muon.", "training:optimizer.kind", "optim"
@@ -456,6 +458,17 @@ _ADVICE = {
     "slurm cluster": "--partition NAME or --site NAME submits to SLURM",
 }
 """Names that a recipe may lack -> the way to do the same thing."""
+_HINTS = {
+    "extra-steps more-steps add-steps": "give the new total: tokenmill resume RUN --steps TOTAL",
+    "add-data extra-data more-data": "name the old and the new files: --data OLD NEW; --dry-run shows which "
+    "jobs run again",
+    "freeze freeze-layers freeze-embeddings trainable-layers": "a training's optimizer.rules freeze "
+    "parameters; see 'how to freeze layers' in docs/reference/pretraining.md",
+    "choices guided-choice": """the recipe batch takes --json-schema '{"enum": ["yes", "no"]}'""",
+    "pii mask-pii min-words max-words": "the blocks pii and gopher_quality mask personal data and limit the "
+    "words (docs/reference/blocks.md); add them to a copy: tokenmill recipes NAME --copy mine.yaml",
+}
+"""Like ``_ADVICE``, but only for a flag that is already refused, since a nested key may have such a name."""
 
 
 def find_standard_name(word: str) -> str:
@@ -472,3 +485,8 @@ def find_advice(word: str, value: str = "") -> str:
     name = find_standard_name(word) or word.replace("_", "-")
     advice = next((advice for names, advice in _ADVICE.items() if name in names.split()), "")
     return advice.replace("<name>", name).replace("<value>", value or "VALUE")
+
+
+def find_hint(name: str) -> str:
+    """Return the way to do what a refused flag asks for; empty if nothing is known."""
+    return next((hint for names, hint in _HINTS.items() if name in names.split()), "")
