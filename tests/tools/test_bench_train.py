@@ -4,7 +4,6 @@ import gzip
 import importlib
 import json
 import os
-import runpy
 import subprocess
 import sys
 from argparse import Namespace
@@ -94,7 +93,7 @@ def test_models_of_different_sizes_fail_the_comparison(nanogpt: ModuleType) -> N
 @pytest.fixture
 def commands() -> dict[str, Any]:
     """The names of tools.bench.commands."""
-    return runpy.run_module("tools.bench.commands")
+    return vars(importlib.import_module("tools.bench.commands.__main__"))
 
 
 @pytest.mark.not_quick
@@ -108,19 +107,16 @@ def test_a_failure_of_nanogpt_is_reported(
 
 
 @pytest.mark.slow
-def test_the_real_trainer_runs_at_the_size_of_nanogpt(
-    nanogpt: ModuleType, commands: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(nanogpt, "NUM_STEPS", 3)
+def test_the_real_trainer_runs_at_the_size_of_nanogpt(commands: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "text").mkdir()
     line = json.dumps({"text": "To be, or not to be, that is the question.\n" * 1000})
     (tmp_path / "text/tinyshakespeare.jsonl.gz").write_bytes(gzip.compress(line.encode()))
     options = Namespace(
-        only=["train"], modes=["eager"], model="gpt2", rounds=1, data=tmp_path, nanogpt=tmp_path
+        only=["train"], modes=["eager"], model=["gpt2"], rounds=1, data=tmp_path, nanogpt=tmp_path
     )
     cores = os.sched_getaffinity(0)
-    size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path))
+    size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path), 3)
     assert (size["value"], size["peer"], size["ok"]) == (
         828_672 + 9 * 128,
         828_672,

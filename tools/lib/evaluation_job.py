@@ -19,7 +19,7 @@ from tools.lib.tasks import piece_of
 
 from tokenmill import storage
 from tokenmill.checkpoint.tensor_files import Box, State, write_index, write_shard
-from tokenmill.evaluation.tasks.items import Item, Problem, read_lines
+from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.models.gguf.reader import GgufModel
@@ -58,11 +58,6 @@ def write_model(path: Path, folder: Path) -> dict[str, Any]:
         "end_token": end_token,
         "seq_len": min(source.seq_len, 2048),
     }
-
-
-def lines_of(path: Path) -> list[bytes]:
-    """All lines of a file, compressed or not."""
-    return [line for _, line in read_lines(piece_of(path))]
 
 
 def read_items(

@@ -2,22 +2,16 @@
 
 PEER/bin/python tools/lib/evaluation_peer.py FOLDER    # job.json in it -> peer.json
 
-The job names a folder of a model, a batch size, and tasks: a file of items each. CPU seconds are those
-of the calls that answer requests, without start, data sets and metrics.
+The job names a folder of a model, a batch size, and tasks: a file of items each.
 """
 
 import json
 import os
 import sys
-import time
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-
-from tools.lib.program import peak_bytes
 
 os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 CHOICE: dict[str, Any] = {"output_type": "multiple_choice", "doc_to_choice": "texts", "doc_to_target": "gold"}
@@ -81,22 +75,9 @@ def main() -> int:
     model.generation_config.pad_token_id = tokenizer.eos_token_id
     options = {"device": "cpu", "batch_size": job["batch_size"], "max_length": job["seq_len"]}
     lm = huggingface.HFLM(pretrained=model, tokenizer=tokenizer, add_bos_token=False, **options)
-    seconds = [0.0]
-
-    def timed(call: Any) -> Any:
-        def timing(*values: Any, **more: Any) -> Any:
-            began = time.process_time()
-            result = call(*values, **more)
-            seconds[0] += time.process_time() - began
-            return result
-
-        return timing
-
-    lm.loglikelihood, lm.generate_until = timed(lm.loglikelihood), timed(lm.generate_until)
     manager = import_module("lm_eval.tasks").TaskManager(include_defaults=False)
     results = {}
     for task in job["tasks"]:
-        seconds[0] = 0.0
         result = harness.simple_evaluate(
             model=lm,
             tasks=[config(task, folder)],
@@ -107,11 +88,11 @@ def main() -> int:
             fewshot_as_multiturn=False,
         )
         [samples] = result["samples"].values()
-        results[task["name"]] = {"cpu_seconds": seconds[0], "items": answers(task, samples)}
+        results[task["name"]] = {"items": answers(task, samples)}
     versions = (
         f"lm-eval {harness.__version__}, transformers {transformers.__version__}, torch {torch.__version__}"
     )
-    result = {"versions": versions, "tasks": results, "peak_bytes": peak_bytes()}
+    result = {"versions": versions, "tasks": results}
     (folder / "peer.json").write_text(json.dumps(result))
     return 0
 

@@ -13,10 +13,8 @@ fasttext-numpy2-wheel. nanogpt.py says what is equal in the two training runs.
 
 import argparse
 import gzip
-import os
 import shutil
 import statistics
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -24,6 +22,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
 from tools.bench.commands.inputs import write_crawl, write_texts
+from tools.lib.meter import measure
 from tools.lib.program import (
     ROOT,
     TOOLS,
@@ -43,18 +42,6 @@ RELEASE = next(release for release in RELEASES if release.name == "0.6")
 LIMITS = {("tokens", "long"): 2.5, ("tokens", "short"): 3, ("dedup", "long"): 1.1, ("dedup", "short"): 2.8}
 WORKS = ("tokens", "dedup", "web", "start", "datatrove", "train")
 MAX_PROCESS_MB = 500
-# A new and small process, since a child's peak memory begins at its parent's. It also adopts orphans.
-METER = """
-import contextlib, ctypes, os, resource, subprocess, sys
-ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER
-code = subprocess.call(sys.argv[1:], stdout=sys.stderr)
-with contextlib.suppress(ChildProcessError):
-    while os.wait():
-        pass
-usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6)
-sys.exit(code)
-"""
 
 
 class Bench:
@@ -116,16 +103,7 @@ class Bench:
 
     def measure(self, command: Command) -> float:
         """Return the CPU seconds of a command, and note its output and largest process; exits if it fails."""
-        shutil.rmtree(self.out, ignore_errors=True)
-        words = [sys.executable, "-c", METER, *map(str, command)]
-        variables = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
-        done = subprocess.run(
-            words, cwd=self.work, env=variables, capture_output=True, text=True, check=False
-        )
-        if done.returncode:
-            sys.exit(f"failed: {' '.join(words[3:])}\n{done.stderr[-2000:]}")
-        seconds, self.peak_mb = map(float, done.stdout.split())
-        self.output = done.stderr
+        seconds, self.peak_mb, self.output = measure(command, self.out)
         return seconds
 
     def take_turns(self, *commands: Command) -> list[float]:
@@ -210,8 +188,8 @@ def compare_datatrove(bench: Bench) -> Iterator[Row]:
     yield time_row("FineWeb's datatrove script, 161 pages", own, peer, 1.1)
 
 
-def compare_training(bench: Bench) -> Iterator[Row]:
-    """Yield the rows of a short pretraining."""
+def compare_training(bench: Bench, num_steps: int = nanogpt.NUM_STEPS) -> Iterator[Row]:
+    """Yield the rows of a short pretraining: for each mode and model, its size and its time."""
     inputs = split(bench.options.data / "text/tinyshakespeare.jsonl.gz", bench.work / "shakespeare")
     nanogpt.write_peer_data(inputs, bench.work)
     data_run = bench.work / "shakespeare-tokens"
@@ -219,26 +197,31 @@ def compare_training(bench: Bench) -> Iterator[Row]:
     bench.measure(
         bench.tokenmill("run", nanogpt.write_data_recipe(inputs, bench.work), "--run-dir", data_run)
     )
-    model = bench.options.model
+    models = bench.options.model
 
-    def build_commands(mode: str, num_steps: int) -> tuple[Command, Command]:
+    def build_commands(mode: str, steps: int) -> list[Command]:
         is_compiled = nanogpt.MODES[mode]
-        recipe = nanogpt.write_training_recipe(data_run, model, num_steps, is_compiled=is_compiled)
-        return (
-            bench.tokenmill("run", recipe, "--run-dir", bench.out),
-            nanogpt.build_peer_command(bench.options.nanogpt, bench.work, num_steps, is_compiled=is_compiled),
-        )
+        recipes = [
+            nanogpt.write_training_recipe(data_run, model, steps, is_compiled=is_compiled) for model in models
+        ]
+        return [
+            *(bench.tokenmill("run", recipe, "--run-dir", bench.out) for recipe in recipes),
+            nanogpt.build_peer_command(bench.options.nanogpt, bench.work, steps, is_compiled=is_compiled),
+        ]
 
     for mode in bench.options.modes:
-        name = f"{nanogpt.NUM_STEPS} steps of pretraining, {model}, both {mode}"
         with nanogpt.on_one_core():
-            own_warmup, peer_warmup = build_commands(mode, 2)
-            bench.measure(own_warmup)
-            num_parameters = nanogpt.count_parameters(bench.out)
+            *own_warmups, peer_warmup = build_commands(mode, 2)
+            sizes = []
+            for command in own_warmups:
+                bench.measure(command)
+                sizes.append(nanogpt.count_parameters(bench.out))
             bench.measure(peer_warmup)
-            own, peer = bench.take_turns(*build_commands(mode, nanogpt.NUM_STEPS))
-        yield nanogpt.compare_sizes(name, num_parameters, bench.output)
-        yield time_row(name, own, peer, 1)
+            *times, peer = bench.take_turns(*build_commands(mode, num_steps))
+        for model, num_parameters, own in zip(models, sizes, times, strict=True):
+            name = f"{num_steps} steps of pretraining, {model}, both {mode}"
+            yield nanogpt.compare_sizes(name, num_parameters, bench.output)
+            yield time_row(name, own, peer, 1)
 
 
 def main() -> int:
@@ -248,7 +231,7 @@ def main() -> int:
     parser.add_argument("--peer", type=Path, help="the Python of the plain scripts")
     parser.add_argument("--nanogpt", type=Path, help="a checkout of nanoGPT")
     parser.add_argument("--modes", nargs="+", choices=nanogpt.MODES, default=["eager"], help="of train")
-    parser.add_argument("--model", choices=nanogpt.MODELS, default="gpt2", help="ours, of train")
+    parser.add_argument("--model", nargs="+", choices=nanogpt.MODELS, default=["gpt2"], help="ours, of train")
     parser.add_argument("--only", nargs="+", choices=WORKS, default=WORKS)
     parser.add_argument("--formats", nargs="+", choices=("parquet", "jsonl"), default=("parquet", "jsonl"))
     parser.add_argument("--rounds", type=int, default=3)

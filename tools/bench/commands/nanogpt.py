@@ -19,6 +19,7 @@ from pathlib import Path
 
 import numpy as np
 import yaml
+from tools.lib.meter import KEEP_FREED_MEMORY, ONE_THREAD
 from tools.lib.program import ROOT, Row, new_row
 from tools.lib.runs import output_files
 
@@ -46,12 +47,6 @@ MAX_SIZE_DIFFERENCE = 0.01
 LOG_STEPS = 10
 NUM_STEPS = 200
 _RECIPE = ROOT / "configs/recipes/shakespeare.yaml"
-_PEER_VARIABLES = {
-    "OMP_NUM_THREADS": "1",
-    # Our trainer sets these two for itself, in keep_freed_memory.
-    "MALLOC_TRIM_THRESHOLD_": str(1 << 30),
-    "MALLOC_MMAP_THRESHOLD_": str(1 << 30),
-}
 _PEER_PARAMETERS = re.compile(r"parameter tensors: \d+, with ([\d,]+) parameters")
 
 
@@ -83,10 +78,9 @@ def build_peer_command(checkout: Path, folder: Path, num_steps: int, *, is_compi
         "warmup_iters": num_steps // 10,
         "dropout": 0.0,
     }
-    variables = [f"{name}={value}" for name, value in _PEER_VARIABLES.items()]
     script = [sys.executable, "train.py", "config/train_shakespeare_char.py"]
     script += [f"--{name}={value}" for name, value in flags.items()]
-    return ["env", "-C", checkout.resolve(), *variables, *script]
+    return ["env", "-C", checkout.resolve(), *ONE_THREAD, *KEEP_FREED_MEMORY, *script]
 
 
 def write_data_recipe(inputs: Mapping[str, Path], folder: Path) -> Path:
@@ -112,7 +106,7 @@ def write_training_recipe(data_run: Path, model: str, num_steps: int, *, is_comp
         log_every_steps=LOG_STEPS,
         heldout_sequences=4 * BATCH_SIZE,  # nanoGPT takes two batches at the start, and two at the end
     )
-    return _write_recipe(data_run.with_name("training.yaml"), sources, {"train": job})
+    return _write_recipe(data_run.with_name(f"training-{model}.yaml"), sources, {"train": job})
 
 
 def _write_recipe(path: Path, inputs: Mapping[str, str], jobs: Mapping[str, object]) -> Path:

@@ -24,7 +24,7 @@ The table gives MB of UTF-8 text per CPU second in one process, beside datatrove
     HTML with resiliparse, against the peer's trafilatura         15         1.4        11
     HTML with the extractor best, against the peer's trafilatura  2.7        1.2        2.2
 
-The Xeon's rate for `web` in docs/reference/performance.md is the median of three rounds on 4,485 distinct
+On the Xeon, the area ``recipe`` measured the stages of `web` as the median of three rounds on 4,485 distinct
 pages, or 300 MB of HTML. Of these, 1,603 pages (210 MB) are from the web, and the rest are Debian's manuals
 of PostgreSQL, Django, SQLite and Python. Extraction takes 21 CPU seconds, the filters 8, the statistics 2,
 training the tokenizer 2 and the rest 6. Decompression alone takes 0.6 with zlib-ng. Within these stages, no

@@ -1,60 +1,39 @@
-"""Whole recipes, from WARC files to token shards, beside an earlier checkout, decompression and datatrove.
+"""The recipe ``web``, from WARC files to token shards, compared with an earlier checkout and decompression.
 
 Each side is one command. Its figure is the CPU time of all its processes, with imports and the loading of
 models; only the first compilation of kernels is left out, by a run over one file before.
 
-- The two checkouts run ``web`` as it is shipped, which trains a tokenizer, over all files.
-- datatrove's FineWeb pipeline would take ten minutes or more, so it gets the first 20 MB (with ``--quick``
-  one file), and so do our recipes beside it. All three tokenize with GPT-2's tokenizer, and write the
-  documents that they drop. Only ours collect statistics and write a report. Only datatrove uses trafilatura's
-  duplicate check, shuffles the tokenized documents, and writes gzip.
+The two checkouts run ``web`` as it is shipped, which trains a tokenizer, over all files.
 """
 
-import itertools
 import json
 import os
-import resource
-import shutil
 import statistics
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from huggingface_hub import hf_hub_download
 from tools.bench.data.crawl import crawl_files
-from tools.bench.data.frame import Bench, Stopwatch, comparison
+from tools.bench.data.frame import Bench, Stopwatch
+from tools.lib.meter import ONE_THREAD, measure
 from tools.lib.program import ROOT, TOKENMILL, Row, format_row, new_row, timed_row
 from zlib_ng import gzip_ng
 
 from tokenmill.data.classifiers import language_id
 
 Figures = dict[str, float]
-TARGETS = {"fineweb": (1.0, 0.0), "web": (6.0, 15.0)}
-"""Recipe -> required and aimed speedup over datatrove."""
-QUICK_TARGETS = TARGETS | {"web": (3.0, 0.0)}
-"""The same on one file, where half of `web` is its start-up."""
-PEER_BYTES = 20_000_000
 BASELINE = "934c0581"
 MAX_SHARE_OF_BASELINE, AIMED_SHARE_OF_BASELINE = 0.65, 0.45
 MAX_SHARE_OF_OTHERS = 1.18
 """Of the time of any other checkout; it allows for the spread of measurements."""
-_ONE_THREAD = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", "RAYON_NUM_THREADS": "1"}
 
 
 def rows(bench: Bench) -> list[Row]:
-    """Time of ``web`` over all files, and the speedups of ``fineweb`` and ``web`` on some."""
+    """Return the rows of ``web`` over all files."""
     files = crawl_files(bench)
     language_id.obtain(is_needed=True, setting="language_model")
     smallest = min(files, key=lambda path: path.stat().st_size)
-    found = whole_rows(bench, files, smallest)
-    if bench.peer_python:
-        found += peer_rows(bench, [smallest] if bench.quick else take_bytes(files, PEER_BYTES))
-    return found
-
-
-def whole_rows(bench: Bench, files: list[Path], smallest: Path) -> list[Row]:
-    """Return the rows of ``web`` beside decompression and the earlier checkout."""
     before, commit = earlier_checkout(bench)
     checkouts = {"web": ROOT, "before": before} if before else {"web": ROOT}
     runs: dict[str, list[Figures]] = {name: [] for name in checkouts}
@@ -99,35 +78,6 @@ def share_row(work: str, seconds: float, earlier: float, limits: Row) -> Row:
     return timed_row(work, seconds, "CPU seconds", 1, peer=round(earlier, 1), ratio=ratio, **limits)
 
 
-def take_bytes(files: list[Path], num_bytes: int) -> list[Path]:
-    """Return the first files that together have at least so many bytes, or else all."""
-    totals = itertools.accumulate(path.stat().st_size for path in files)
-    return files[: 1 + sum(total < num_bytes for total in totals)]
-
-
-def peer_rows(bench: Bench, files: list[Path]) -> list[Row]:
-    """Return the speedups over datatrove on the same files."""
-    tokenizer = hf_hub_download("openai-community/gpt2", "tokenizer.json")
-    size = {"num_bytes": sum(path.stat().st_size for path in files)}
-    print(
-        f"beside datatrove, all read {len(files)} of the files: {size['num_bytes'] / 1e6:.1f} MB", flush=True
-    )
-    runs: dict[str, list[Figures]] = {name: [] for name in (*TARGETS, "peer")}
-    run_recipe(bench.folder / "fineweb", ROOT, "fineweb", files[:1], tokenizer)
-    for _ in range(bench.rounds):
-        for name in TARGETS:
-            runs[name].append(run_recipe(bench.folder / name, ROOT, name, files, tokenizer) | size)
-        runs["peer"].append(run_peer(bench, files, tokenizer) | size)
-    for name, figures in runs.items():
-        seconds = ", ".join(f"{each['cpu_seconds']:.1f}" for each in figures)
-        print(f"{name:<8} {figures[0]['tokens']:>12,.0f} tokens in {seconds} CPU seconds")
-    return [
-        comparison(f"recipe {name}, on the same files", runs[name], runs["peer"], at_least=least, aim=aim)
-        | {"tokens": runs[name][0]["tokens"], "peer_tokens": runs["peer"][0]["tokens"]}
-        for name, (least, aim) in (QUICK_TARGETS if bench.quick else TARGETS).items()
-    ]
-
-
 def earlier_checkout(bench: Bench) -> tuple[Path | None, str]:
     """Return ``--before``, else ``BASELINE`` from the history if it is there; and the commit."""
     if bench.before:
@@ -158,16 +108,9 @@ def run_recipe(folder: Path, checkout: Path, recipe: str, files: list[Path], tok
         inputs["tokenizer"] = tokenizer
     command = [TOKENMILL, "run", str(checkout / f"configs/recipes/{recipe}.yaml"), "--run-dir", str(folder)]
     command += ["--executor", "local", *(f"--set=inputs.{name}={value}" for name, value in inputs.items())]
-    figures = _measure(command, folder, environment)
-    return figures | {"tokens": _num_tokens(folder / "jobs", "*.tokens")} | _job_seconds(folder)
-
-
-def run_peer(bench: Bench, files: list[Path], tokenizer: str) -> Figures:
-    """Return the figures of a run of datatrove's pipeline."""
-    folder = bench.folder / "peer"
-    command = [bench.peer_python, "-m", "tools.bench.data.recipe_peer", str(folder)]
-    command += [str(language_id.cache_path()), tokenizer, *map(str, files)]
-    return _measure(command, folder, {}) | {"tokens": _num_tokens(folder / "tokens", "*.ds")}
+    usage = measure(["env", *ONE_THREAD, f"PYTHONPATH={environment['PYTHONPATH']}", *command], folder)
+    figures = {"cpu_seconds": usage.seconds, "peak_rss_bytes": usage.peak_mb * 1e6}
+    return figures | {"tokens": count_tokens(folder / "jobs", "*.tokens")} | _job_seconds(folder)
 
 
 def decompress(files: list[Path]) -> float:
@@ -194,20 +137,6 @@ def _job_seconds(folder: Path) -> Figures:
     return seconds
 
 
-def _num_tokens(folder: Path, pattern: str) -> int:
+def count_tokens(folder: Path, pattern: str) -> int:
     """Tokens of two bytes in some files."""
     return sum(path.stat().st_size for path in folder.rglob(pattern)) // 2
-
-
-def _measure(command: list[str], folder: Path, environment: Mapping[str, str]) -> Figures:
-    shutil.rmtree(folder, ignore_errors=True)
-    log = folder.with_suffix(".log")
-    with log.open("w") as file:
-        variables = {**os.environ, **_ONE_THREAD, **environment}
-        process = subprocess.Popen(command, stdout=file, stderr=file, env=variables)
-        usage: resource.struct_rusage
-        _, status, usage = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
-    if process.returncode:
-        raise RuntimeError(f"{' '.join(command[:5])} failed: {log.read_text()[-2000:]}")
-    return {"cpu_seconds": usage.ru_utime + usage.ru_stime, "peak_rss_bytes": usage.ru_maxrss * 1024}

@@ -1,6 +1,6 @@
-"""datatrove's FineWeb pipeline in one process, for tools/bench/data/recipe; runs with the peer's Python.
+"""datatrove's FineWeb pipeline in one process, for tools.bench.headlines; runs with the peer's Python.
 
-    recipe_peer.py FOLDER LANGUAGE_MODEL TOKENIZER WARC...
+    crawl_peer.py FOLDER LANGUAGE_MODEL TOKENIZER WARC...
 
 The steps and settings are those of its examples/fineweb.py, with English only, as in the paper. Its URL
 filter gets a short list like ours, since loading its own would add seconds.
@@ -65,7 +65,7 @@ def first_steps(folder: Path, model: str) -> list[Any]:
     vars(language.model)["_model"] = LanguageModel(model)
     return [
         urls,
-        Trafilatura(favour_precision=True),
+        Trafilatura(favour_precision=True, timeout=600),  # ours; its 1 s would drop pages on a busy machine
         language,
         filters.GopherRepetitionFilter(**dropped("repetition")),
         filters.GopherQualityFilter(**dropped("gopher")),

@@ -1,0 +1,138 @@
+"""Measure the headline figures, and print the table of the README and of docs/reference/performance.md.
+
+    python -m tools.bench.headlines --peers PEERS --work FOLDER --write
+    python -m tools.bench.headlines --peers PEERS --tiny --only evaluation
+
+It needs the data of tools/make_test_data, the Hub, and apt-get. The part `faults` needs root and SLURM.
+trafilatura and lm-evaluation-harness are those of this environment. These commands make the other peers:
+
+    git clone https://github.com/karpathy/nanoGPT PEERS/nanoGPT
+    python -m venv PEERS/trl PEERS/datatrove
+    PEERS/trl/bin/pip install -c constraints.txt trl torch
+    PEERS/datatrove/bin/pip install 'datatrove[io,processing]==0.10.1' spacy 'tokenizers<1' lxml_html_clean
+
+A row is ok if both sides did the same work, whichever is faster. --work keeps each part whose rows are ok,
+until src/, configs/, the processor or the part's peer changes; delete PART.json to measure a part again.
+Calls with --only can share that folder at the same time, and a last call without it prints the whole table.
+"""
+
+import argparse
+import fcntl
+import hashlib
+import json
+import subprocess
+import sys
+from importlib.metadata import distributions, version
+from pathlib import Path
+
+from tools.bench.headlines import fine_tuning, parts, table
+from tools.lib.program import ROOT, Row, format_row, machine, new_parser, report, shared_data, work_folder
+
+import tokenmill
+
+PARTS = {
+    "crawl": (parts.measure_crawl, "datatrove"),
+    "extraction": (parts.measure_extraction, "trafilatura"),
+    "pretraining": (parts.measure_pretraining, "nanoGPT"),
+    "fine-tuning": (fine_tuning.measure_methods, "TRL"),
+    "evaluation": (parts.measure_evaluation, "lm-eval"),
+    "faults": (parts.measure_faults, ""),
+}
+"""Name -> its function and its peer."""
+SOURCE = ("src", "configs")
+
+
+def git(*words: str, folder: Path = ROOT) -> str:
+    """Return the output of a git command."""
+    return subprocess.check_output(["git", "-C", folder, *words], text=True).strip()
+
+
+def hash_source() -> str:
+    """Return a checksum of the measured code, committed or not."""
+    digest = hashlib.sha256()
+    for name in sorted(git("ls-files", "--cached", "--others", "--exclude-standard", *SOURCE).splitlines()):
+        if (ROOT / name).is_file():
+            digest.update(name.encode() + (ROOT / name).read_bytes())
+    return digest.hexdigest()
+
+
+def describe_peer(name: str, peers: Path) -> str:
+    """Return a peer's name with its version; exits if it is missing."""
+    if not name:
+        return ""
+    if name == "nanoGPT":
+        if not (peers / name / ".git").exists():
+            sys.exit(f"error: {peers / name} is no clone of nanoGPT; --help shows how to make it")
+        return f"{name} {git('rev-parse', '--short=8', 'HEAD', folder=peers / name)}"
+    environment = peers / name.lower() if name in ("datatrove", "TRL") else Path(sys.prefix)
+    paths = list(map(str, environment.glob("lib/*/site-packages")))
+    versions = {found.name.replace("_", "-"): found.version for found in distributions(path=paths)}
+    if name.lower() not in versions:
+        sys.exit(f"error: the environment {environment} lacks {name}; --help shows how to make it")
+    if name == "TRL" and versions.get("torch") != version("torch"):
+        sys.exit(f"error: {environment} has torch {versions.get('torch')}; install ours, {version('torch')}")
+    return f"{name} {versions[name.lower()]}"
+
+
+def obtain_rows(name: str, peer: str, source: str, options: argparse.Namespace) -> list[Row]:
+    """Return the kept rows of a part if they still hold, or else measure and keep them."""
+    conditions = {"source": source, "machine": machine(), "peer": peer, "tiny": options.tiny}
+    path = options.work / f"{name}.json"
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # another call may be measuring this part
+        if path.exists():
+            kept = json.loads(path.read_text())
+            if kept["conditions"] == conditions and all(row["ok"] for row in kept["rows"]):
+                print(f"{name}: kept in {path}", flush=True)
+                return list(kept["rows"])
+        print(f"{name}: measuring", flush=True)
+        with work_folder(options.work / name) as folder:
+            setting = parts.Setting(folder=folder, peers=options.peers.resolve(), is_tiny=options.tiny)
+            rows = []
+            for row in PARTS[name][0](setting):
+                print(format_row(row), row.get("checked", ""), flush=True)
+                rows.append(row | {"peer_name": peer})
+        if hash_source() != source:
+            sys.exit(f"error: src/ or configs/ changed while {name} was measured; repeat the command")
+        draft = path.with_suffix(".new")
+        draft.write_text(json.dumps({"conditions": conditions, "rows": rows}))
+        draft.replace(path)
+    return rows
+
+
+def main() -> int:
+    """Print the table and the JSON line."""
+    parser = new_parser(__doc__)
+    parser.add_argument("--peers", type=Path, required=True, help="folder with datatrove, trl and nanoGPT")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="parts (all)")
+    parser.add_argument("--work", type=Path, help="folder that keeps finished parts")
+    parser.add_argument("--tiny", action="store_true", help="only try the program; its figures mean nothing")
+    parser.add_argument("--write", action="store_true", help="put the table into both pages")
+    options = parser.parse_args()
+    if options.write and (options.tiny or set(options.only) != set(PARTS)):
+        parser.error("--write needs all parts at their full size; leave out --only and --tiny")
+    peers = {name: describe_peer(PARTS[name][1], options.peers) for name in PARTS if name in options.only}
+    if not shared_data().is_dir():
+        parser.error(f"{shared_data()} is missing; run tools/make_test_data")
+    commit = git("rev-parse", "--short=8", "HEAD")
+    if git("status", "--porcelain", *SOURCE):
+        if options.write:
+            parser.error("--write names the measured commit; commit your changes of src/ and configs/ first")
+        commit += " with changes"
+    source = hash_source()
+    with work_folder(options.work) as options.work:
+        rows = [row for name, peer in peers.items() for row in obtain_rows(name, peer, source, options)]
+    processor, python, _ = machine().split("; ")
+    caption = f"Measured with tokenmill {tokenmill.__version__} (commit {commit}), {python} and torch "
+    caption += f"{version('torch')}, on {processor}."
+    blocks = {"headlines": table.format_headlines(rows, caption), "dump": table.format_dump(rows)}
+    print("", *filter(None, blocks.values()), sep="\n\n")
+    if options.write and all(row["ok"] for row in rows):
+        table.write_pages(ROOT, blocks)
+    elif options.write:
+        print("error: no page is written, since a row is not ok", file=sys.stderr)
+    return report("headlines", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
