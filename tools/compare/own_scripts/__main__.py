@@ -32,7 +32,7 @@ from tools.lib.cluster import (
     node_of,
     running_cluster,
 )
-from tools.lib.hosts import ACCOUNTS, running_hosts
+from tools.lib.hosts import running_hosts
 from tools.lib.program import TOKENMILL, TOOLS, Row, exit_on_sigterm, new_parser, new_row, report, work_folder
 
 TRAININGS = ("ddp", "trainer", "public")
@@ -238,20 +238,15 @@ class Cases:
 
 def train_on_hosts() -> bytes:
     """Only on separate hosts does a wrong MASTER_ADDR keep the ranks apart."""
+    project = "/srv/nfs/project"  # the homes are read-only on compute nodes
     with running_hosts(2) as hosts:
-        home = hosts.outside("/home/user1")
-        shutil.copy(TOOLS / "compare/own_scripts/ddp.py", home / "train.py")
-        shutil.chown(home / "train.py", ACCOUNTS["user1"])
-        command = [
-            *hosts.enter("login", "user1"),
-            "tokenmill",
-            "submit",
-            "--partition=cpu",
-            "--nodes=2",
-            *TRAIN,
-        ]
+        hosts.administer("login", "mkdir", project, user="user1")
+        script = TOOLS / "compare/own_scripts/ddp.py"
+        hosts.administer("login", "cp", str(script), f"{project}/train.py", user="user1")
+        command = [*hosts.enter("login", "user1"), "env", f"--chdir={project}"]
+        command += ["tokenmill", "submit", "--partition=cpu", "--nodes=2", *TRAIN]
         subprocess.run(command, env={"PATH": "/usr/bin:/bin"}, timeout=MAX_SECONDS, check=True)
-        return (home / WEIGHTS).read_bytes()
+        return (hosts.outside(project) / WEIGHTS).read_bytes()
 
 
 def run_case(cases: Cases, oracles: dict[str, Future[bytes]], name: str) -> Row:
