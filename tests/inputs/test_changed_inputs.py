@@ -235,7 +235,9 @@ def test_an_unfinished_fine_tuning_continues_with_its_copy_of_the_model(command)
     start(f"{tuning} --stop-at-step 1")
     begun = folders_of("run")["policy"].url
     edit("model/model.safetensors")
-    assert "add --keep-old-inputs" in start(tuning, code=1)
+    refusal = start(tuning, code=1)
+    assert f"where: inputs.model ({Path('model').absolute()})" in refusal
+    assert "add --keep-old-inputs" in refusal
     assert invoke(command.format(tuning)).endswith("keeps the work on the old files")
     assert folders_of("run")["policy"].url == begun
 

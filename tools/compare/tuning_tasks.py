@@ -10,7 +10,7 @@ tutorial   docs/guide/first-fine-tuning.md on 300 made-up rows, saved as Excel d
 hub        an upload to a mock Hub, which huggingface_hub and transformers read back
 shuffled   the same rows with shuffled answers
 few        30 epochs on 30 rows
-stop       Ctrl-C, chat and export; then more rows in the workbook, and the same command
+stop       Ctrl-C, chat and export; then more rows in the workbook, which need --use-new-inputs
 disk       the five runs' copies of the base model, and gc
 speed      sft with its defaults beside that of an earlier release; needs --earlier and an idle machine
 
@@ -233,7 +233,11 @@ class Tasks:
         is_newest = all("not finished, and the weights are those of step" in said for said in (chat, export))
         yield count_row("a stopped run chats and exports from a checkpoint", is_newest)
         write_workbook(self._work / "rows.xlsx", TRAIN[:40])
-        self._run(*words)
+        code, refusal = try_cli(*words, cwd=self._work)
+        print(refusal, flush=True)
+        is_refused = code == 1 and "rows.xlsx" in refusal and "--use-new-inputs" in refusal
+        yield count_row("after an edit, the command refuses to restart, and names file and flag", is_refused)
+        self._run(*words, "--use-new-inputs")
         tuning = self._read_tuning("runs/stopped")
         count = tuning["num_rows"] + tuning.get("heldout", {}).get("num_rows", 0)
         yield new_row("rows of the training after an edit", count, "rows", at_least=40, at_most=40)

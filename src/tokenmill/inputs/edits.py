@@ -367,9 +367,10 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
         keep = f"add {_KEEP_OPTION}"
         if any(_find_pending_readers(before, given.paths, run_url) for given in inputs):
             keep = "put the earlier files back"
+        files = [f"inputs.{given.name} ({', '.join(given.paths):.200})" for given in inputs]
         raise InputChangedError(
             f"files have changed, so {work} would start again",
-            where=", ".join([*(f"inputs.{given.name}" for given in inputs), *code]),
+            where=", ".join([*files, *code]),
             expected="the files that the run has worked on",
             fix=f"to keep its work and continue, {keep}; to start again, "
             "give `tokenmill run` the flag --use-new-inputs",
