@@ -59,6 +59,13 @@ def test_a_job_depends_on_what_it_imports_and_a_snapshot_also_takes_siblings(hom
     assert "own" not in sys.modules
 
 
+def test_a_file_named_test_does_not_freeze_the_tests_of_python() -> None:
+    found = UserModules()
+    job = Job(name="j", entry="tokenmill.data.pipeline.run", config={"output": "test.csv"})
+    assert {Path(path).name for path in found.files([job])} <= {"__init__.py"}
+    assert not found.skipped
+
+
 def test_an_editable_install_with_its_own_finder_is_found(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

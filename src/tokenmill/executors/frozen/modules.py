@@ -37,6 +37,8 @@ _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
 _COMPUTES_IMPORTS = re.compile(rb"import_module|__import__|pkgutil|import \*")
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
+_PYTHON_TESTS = os.path.join(os.path.dirname(ast.__file__), "test", "")
+"""Python's own tests, which ``sys.stdlib_module_names`` omits, and to which the text "test.csv" leads."""
 _loaded: dict[str, tuple[object, str]] = {}
 """A module of this process -> its spec, and the digest that its file had at the first run."""
 
@@ -194,6 +196,8 @@ class UserModules:
 
     def _siblings(self, module: SourceFile, package: str) -> list[str]:
         """Return the modules and packages beside a module; other folders there may hold data."""
+        if module.path.startswith(_PYTHON_TESTS):
+            return []
         folder = os.path.dirname(module.path)
         names = []
         for path in glob.glob(os.path.join(glob.escape(folder), "*")):

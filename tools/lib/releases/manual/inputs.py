@@ -79,7 +79,7 @@ def _build_files(documents: list[dict[str, Any]], model: dict[str, bytes]) -> di
     texts = {
         f"{stem}.jsonl": "".join(json.dumps(row) + "\n" for row in rows) for stem, rows in tables.items()
     }
-    # Frozen code would take the bare name for a module of the package test, and copy all of that package.
+    # Frozen code would take the bare name for a module of the package test.
     texts |= dict.fromkeys(["rows.csv", "./test.csv"], "question,answer\nWhat follows 1?,2\nAnd then?,3\n")
     texts |= dict.fromkeys(["terms.txt", "rubric.txt"], "millstone\n")
     texts["slurm/mine.yaml"] = "partition: cpu\ngpu_partition: gpu\n"
