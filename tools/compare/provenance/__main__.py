@@ -137,10 +137,13 @@ def measure_cost(work: Path, crawl: list[str], num_timings: int) -> Iterator[Row
             tokenize.run(tokenize.TokenizeConfig(provenance=provenance), task)
             return time.process_time() - began, sum(each.stat().st_size for each in output.rglob("*.tokens"))
 
+    tokenize_once(provenance=True)  # a warm-up, since only the first call pays for imports and loading
     pairs = [(tokenize_once(provenance=True), tokenize_once(provenance=False)) for _ in range(num_timings)]
-    for index, work_name in enumerate(("CPU time of tokenization", "bytes of the shards")):
-        ratio = statistics.median(new[index] / old[index] for new, old in pairs)
-        yield timed_row(work_name, ratio, "times as much with provenance", 3, at_most=MAX_COST)
+    time_ratio = statistics.median(new / old for (new, _), (old, _) in pairs)
+    size_ratio = statistics.median(new / old for (_, new), (_, old) in pairs)
+    unit = "times as much with provenance"
+    yield timed_row("CPU time of tokenization", time_ratio, unit, 3, at_most=MAX_COST)
+    yield new_row("bytes of the shards", size_ratio, unit, 3, at_most=MAX_COST)
 
 
 def main() -> int:
