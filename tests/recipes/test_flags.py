@@ -30,6 +30,16 @@ from tokenmill.recipes.loading import _TASKS, load_edition, read_draft
 
 GIB = 2**30
 CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
+ENTRY_WITH_KEY = """
+from dataclasses import dataclass
+
+@dataclass
+class Config:
+    {key}: int = 1
+
+def run(config: Config, task):
+    pass
+"""
 OWN = """
 name: own
 inputs:
@@ -722,3 +732,14 @@ def test_sft_explains_columns_system_prompts_and_resources(capsys):
     printed = capsys.readouterr().err
     assert "gpus=1 per task" in printed
     assert f"memory_bytes={16 * GIB} per task" in printed
+
+
+@pytest.mark.parametrize(("recipe", "key"), [("dedup", "ngram"), ("llama-135m", "scheduler")])
+def test_a_new_alias_leaves_the_flag_to_a_key_of_the_user(project, monkeypatch, recipe, key):
+    (project / f"own_{key}.py").write_text(ENTRY_WITH_KEY.format(key=key))
+    monkeypatch.syspath_prepend(project)
+    values = dict(read_values(recipe).mapping)
+    values["jobs"] = {**values["jobs"], "mine": {"entry": f"own_{key}.run"}}
+    (project / "mine.yaml").write_text(json.dumps(values))
+    _, [override] = translate(f"mine.yaml --{key} 3")
+    assert override.key == f"jobs.mine.config.{key}"

@@ -58,6 +58,8 @@ _OWN_NAMES = {
     "tokenizer-model": "tokenizer",
 }
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
+_LATER_ALIASES = ("ngram", "scheduler")
+"""In earlier releases these flags set a user's key of that name, so such a key prevails."""
 _OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
 
@@ -244,7 +246,7 @@ class _Translator:
         text = " ".join(flag.words)
         if name == "tokens" and TOKEN_COUNT.fullmatch(text) and not os.path.exists(text):
             return "train-tokens" if self.outline.select_jobs("training") else name
-        if name in self.inputs:
+        if name in self.inputs or (name in _LATER_ALIASES and self._has_config_key(name)):
             return name
         name = find_standard_name(name) or name
         if name == "tasks" and text.isdecimal():  # as in datatrove; no benchmark has such a name
@@ -260,6 +262,9 @@ class _Translator:
             name = "max-length"
         known = {*self.declared, *self.inputs}
         return _OWN_NAMES[name] if name not in known and _OWN_NAMES.get(name) in known else name
+
+    def _has_config_key(self, name: str) -> bool:
+        return any("config" in path and path[-1] == name for path in self.outline.keys)
 
     def _reads_only_prompts(self) -> bool:
         jobs = [self.outline.jobs[name] for name in self.outline.select_jobs("examples")]
