@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from tools.bench.headlines.parts import DATA, HERE, MODEL, OFFLINE, Setting, speed_row
+from tools.bench.headlines.parts import DATA, HERE, MODEL, OFFLINE, Setting, compile_kernels, speed_row
 from tools.compare.harness import model_folder
 from tools.lib.meter import KEEP_FREED_MEMORY, measure
 from tools.lib.program import ROOT, TOKENMILL, Row
@@ -108,6 +108,7 @@ def is_same_work(method: str, ours: list[float], theirs: list[float]) -> bool:
 
 def measure_methods(setting: Setting) -> Iterator[Row]:
     """Yield the rows of all methods."""
+    compile_kernels(*(recipe for recipe, _, _ in METHODS.values()))
     if not setting.is_tiny:
         measure_method(setting, "rloo", TINY)  # the warm-up: this method samples, scores and trains
     for method in METHODS:

@@ -59,8 +59,14 @@ def speed_row(work: str, seconds: float, peer: float, **fields: Any) -> Row:
     return new_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), **fields)
 
 
+def compile_kernels(*recipes: str) -> None:
+    """Compile now, since a warm-up ends its background compiler, and the timed run would pay for the rest."""
+    subprocess.run([TOKENMILL, "compile", *recipes], check=True)
+
+
 def measure_crawl(setting: Setting) -> Iterator[Row]:
     """Yield the rows of ``fineweb`` and ``web`` against FineWeb's pipeline in datatrove."""
+    compile_kernels("fineweb", "web")
     language_id.obtain(is_needed=True, setting="language_model")
     tokenizer = hf_hub_download("openai-community/gpt2", "tokenizer.json")
     crawl = sorted(DATA.glob("crawl-data/**/*.warc.gz"))[:NUM_WARC_FILES]
@@ -140,6 +146,7 @@ def measure_pretraining(setting: Setting) -> Iterator[Row]:
 
 def measure_evaluation(setting: Setting) -> Iterator[Row]:
     """Yield the row of ``tokenmill evaluate`` against lm_eval, each with its own definition of ARC-Easy."""
+    compile_kernels("evaluate")
     model = model_folder(MODEL)
     out = setting.folder / "out"
     questions = setting.folder / "arc_easy.validation.jsonl"

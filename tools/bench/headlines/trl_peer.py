@@ -1,4 +1,4 @@
-"""A user's script with TRL's fastest settings for a CPU; it reads job.json, and writes to the folder out."""
+"""A user's script with TRL, set up for speed on a CPU; it reads job.json, and writes to the folder out."""
 
 import json
 import runpy
