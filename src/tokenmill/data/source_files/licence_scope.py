@@ -1,6 +1,7 @@
 """The licence of a source file, as an SPDX expression.
 
     SPDX-License-Identifier in the file ── or else ── the nearest folder with a licence file or a manifest
+                                     AND the folder above, if that nearest folder has only a manifest
                                      AND every licence text or notice in the file
                                      AND LicenseRef-unknown, for terms that are not understood
 
