@@ -218,6 +218,13 @@ def test_a_config_that_resumes_itself_may_begin_with_weights():
     assert job.config.get("start", "weights") == "weights"
 
 
+def test_fractions_of_raw_text_are_lost_for_both_reasons():
+    stage = {"data": {"dataset": {"hf_dataset_or_datasets": {"owner/texts": 0.5}}}}
+    said = " ".join(convert(NANOTRON, data_stages=[stage]).split())
+    assert "read whole, in equal shares" in said
+    assert "after every 1,000 texts" in said
+
+
 def run_on_texts(folder, *flags, resumes):
     stage = {"data": {"dataset": {"hf_dataset_or_datasets": "./texts.jsonl"}}}
     said = convert(

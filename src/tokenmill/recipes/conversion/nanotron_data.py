@@ -112,9 +112,10 @@ def _read_texts(given: Section) -> dict[_Source, float]:
     key = "hf_dataset_or_datasets"
     is_mixture = isinstance(given.values[key], dict)
     names = given.take(key, dict) if is_mixture else dict.fromkeys(given.take_list(key), 1)
+    reason = "nanotron drops less than a sequence after every 1,000 texts; here it is read"
     if list(names.values()) != [1]:
-        given.lose(key, "the data sets are read whole, in equal shares")
-    given.lose(key, "nanotron drops less than a sequence after every 1,000 texts; here it is read")
+        reason = f"the data sets are read whole, in equal shares; {reason}"
+    given.lose(key, reason)
     column = given.take("text_column_name", str, "text")
     configuration = given.take("hf_dataset_config_name", str, None)
     split, *others = given.take_list("hf_dataset_splits") or ["train"]
