@@ -110,8 +110,7 @@ def test_a_repetition_has_the_changes_of_its_original_and_a_stored_one_keeps_its
     }
 
 
-@pytest.mark.not_quick
-@pytest.mark.slow_except("0.5")
+@pytest.mark.slow  # each release compiles its own kernels
 @pytest.mark.parametrize("name", ["0.3", "0.4", "0.5"])
 def test_a_run_of_a_release_is_repeated_with_the_same_checksums(name, tmp_path):
     [release] = [each for each in RELEASES if each.name == name]
