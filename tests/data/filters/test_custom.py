@@ -236,3 +236,18 @@ def test_a_fix_names_the_job(tmp_path: Path) -> None:
         "--text-column content; for this job alone: --set jobs.read.config.reader.text_key=content; "
         in run.stderr
     )
+
+
+@dataclass
+class Both(Lines):
+    def judge(self, document: Document) -> bool:
+        return True
+
+
+def test_a_process_beside_a_judge_is_not_called_and_gets_a_warning(monkeypatch):
+    warnings = []
+    monkeypatch.setattr("tokenmill.data.filters.custom.warn_once", warnings.append)
+    config = pipeline(*({"kind": f"{HERE}.{name}"} for name in ("Both", "Short", "Lines")))
+    [warning] = set(warnings)
+    assert "Both has both judge and process" in warning
+    assert [document.text for document in block_of(config.blocks[0]).run(documents("a\nb"))] == ["a\nb"]

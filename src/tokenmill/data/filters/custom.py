@@ -9,9 +9,8 @@
             return len(document.text.split()) >= self.min_words or "too_short"
 
 A class with ``process(documents)``, from an iterator of documents to another, may change and split them.
-Every attempt at a shard creates a new object; state may be kept in it from one document to the next. A job's
-identity includes the name and settings of a class but not its code, so changing only the code does not
-rerun a finished job.
+Every attempt at a shard creates a new object; state may be kept in it from one document to the next.
+A finished job runs again when its command is repeated after an edit of the class's settings or code.
 """
 
 import dataclasses
@@ -25,6 +24,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.run_folder.files.events import warn_once
 
 __all__ = ["CustomBlock", "block_of", "find_class", "with_kind"]
 
@@ -74,6 +74,16 @@ def _check_class(cls: type[Any], name: str, where: str) -> None:
         )
     check_takes_one(functools.partial(getattr(cls, methods[0]), None), where, _EXPECTED[methods[0]])
     check_fields(cls, name, where)
+    _warn_of_unused_process(cls, name)
+
+
+def _warn_of_unused_process(cls: type[Any], name: str) -> None:
+    process = getattr(cls, "process", None)
+    if hasattr(cls, "judge") and callable(process) and process not in (Block.process, Filter.process):
+        warn_once(
+            f"{name} has both judge and process, but only judge is called. "
+            "Remove or rename one of the two methods, or make two blocks of them"
+        )
 
 
 def _find(name: str, known: Iterable[str], place: Place) -> type[Any]:
@@ -115,6 +125,7 @@ def block_of(custom: Any) -> Block:
     """
     name = getattr(custom, "kind", f"{type(custom).__module__}.{type(custom).__qualname__}")
     if hasattr(custom, "judge"):
+        _warn_of_unused_process(type(custom), name)
         return CustomFilter(custom, name)
     if hasattr(custom, "process"):
         return CustomTransform(custom, name)
