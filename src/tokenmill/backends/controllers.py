@@ -75,8 +75,8 @@ def leave_gate(run_url: str, executor: Executor, skipped: Collection[str] = ()) 
         report_obstacles(run_url, skipped)
         return (
             "warning: the queued jobs run, but this run will NOT continue after a failure or its last time "
-            "limit, and sends no alerts, since the site has nodes_can_submit: false. When it has stopped, "
-            f"type: tokenmill resume {run} --detach\n"
+            "limit, since the site has nodes_can_submit: false. Only a running gang, such as a training job, "
+            f"sends alerts. When the run has stopped, type: tokenmill resume {run} --detach\n"
             f"Or keep a driver on a login node, as in tmux: tokenmill drive {run}"
         )
     if controllers := ExecutorAdapter(executor).controllers:

@@ -491,6 +491,7 @@ def test_a_shared_allocation_keeps_the_limit_on_workers(detach):
 def test_nodes_that_cannot_submit_get_no_controllers(centre, detach):
     run = detach("nodes_can_submit: false", job())
     assert len(centre.queue) == 1
+    assert "Only a running gang" in run.outlook
     assert "will NOT continue" in run.outlook
     assert f"tokenmill drive {run.url}" in run.outlook
     for kind in ("job", "gate"):
