@@ -12,6 +12,7 @@ from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, wr
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
 from tokenmill.run_folder.jobs.job import Tolerance
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import prompt_ids
@@ -215,3 +216,15 @@ def test_each_shard_counts_its_rows_that_are_also_validation_rows(small, tmp_pat
     [notes] = [each for each in task.report.figures if each["title"] == "Notes on the rows"]
     assert [count for text, count in notes["rows"] if "--eval-data" in text] == [2]
     assert "heldout_examples" not in task.counters.values
+
+
+@pytest.mark.parametrize(("own", "num_warnings"), [("other", 1), ("asked", 0), (None, 0)])
+def test_training_and_evaluation_both_warn_of_a_shadowed_column(small, tmp_path, own, num_warnings):
+    rows = write_rows(tmp_path / "rows.jsonl", [{"task": "asked", "prompt": own, "completion": "1"}])
+    config = {"columns": {"prompt": "task"}}
+    task = task_of(tmp_path / "job", small["conversations"] | {"rows": rows})
+    run_task("prepare", config, task)
+    assert task.counters.values.get("rows_with_shadowed_column", 0) == num_warnings
+    warnings = []
+    list(read_conversations(rows[0], ConversationsConfig(**config), warnings))
+    assert sum("in place of the column" in warning for warning in warnings) == num_warnings

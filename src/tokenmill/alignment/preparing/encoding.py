@@ -21,7 +21,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.tokens.chat.row_formats import Row, renaming
+from tokenmill.tokens.chat.row_formats import SHADOWED_COLUMN_WARNING, Row, has_shadowed_column, renaming
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -54,6 +54,7 @@ ROW_WARNINGS = {
     **{f"heldout_rows_with_other_{name}": text for name, text in OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
     "rows_with_unused_label": UNUSED_LABEL_WARNING,
+    "rows_with_shadowed_column": SHADOWED_COLUMN_WARNING,
     "rows_with_empty_question": EMPTY_QUESTION_WARNING,
 }
 """Counter -> the note on its rows, which is also printed before a run."""
@@ -109,6 +110,8 @@ def encode_rows(
             break
         try:
             with renaming(published, config.columns) as row:
+                if has_shadowed_column(published, config.columns):
+                    encoder.notes[SHADOWED_COLUMN_WARNING] += 1
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 found = encode(_without_learned_label(config, row))
                 question = find_question(config, row, place, is_given=is_given)

@@ -26,7 +26,16 @@ from tokenmill.evaluation.tasks.items import REPLY, REWARD, TOOL_CALLS, Problem,
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat, ToolCall
 from tokenmill.tokens.chat.parsing import final_answer
-from tokenmill.tokens.chat.row_formats import Content, PublishedRow, Row, RowError, renaming, row_errors
+from tokenmill.tokens.chat.row_formats import (
+    SHADOWED_COLUMN_WARNING,
+    Content,
+    PublishedRow,
+    Row,
+    RowError,
+    has_shadowed_column,
+    renaming,
+    row_errors,
+)
 
 __all__: list[str] = []
 
@@ -163,6 +172,8 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
             leave_out(place, *error.args)
             continue
         counts["kept"] += 1
+        if has_shadowed_column(row, config.columns) and SHADOWED_COLUMN_WARNING not in warnings:
+            warnings.append(SHADOWED_COLUMN_WARNING)
         unused.update(names)
         for problem in problems:
             check_item(problem, place)

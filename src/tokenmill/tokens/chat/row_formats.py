@@ -59,6 +59,11 @@ NAMES: Mapping[str, tuple[str, ...]] = {
     **{name: (name,) for name in ("history", "answers", "chat_template_kwargs", "margin", "text")},
 }
 """Usual name of a column -> its names in published rows; the first that has a value is read."""
+SHADOWED_COLUMN_WARNING = (
+    "Some rows have their own column of a usual name, such as prompt or completion, which is read in place "
+    "of the column that --prompt-column, --completion-column or the recipe's `columns` names. To read the "
+    "named column, rename or remove the rows' own column"
+)
 _ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", "tool", "function_call")},
     **dict.fromkeys(("human", "prompter"), "user"),
@@ -104,6 +109,14 @@ def renaming(row: Row, columns: Mapping[str, str]) -> Iterator[Row]:
 def has_column(row: Row, name: str) -> bool:
     """Return whether a row has a value under a name, as ``renamed`` reads it."""
     return _at(row, name) is not None
+
+
+def has_shadowed_column(row: Row, columns: Mapping[str, str]) -> bool:
+    """Return whether ``renamed`` passes over a named column, since the usual name has another value."""
+    return any(
+        row.get(usual) is not None and _at(row, own) not in (None, row[usual])
+        for usual, own in columns.items()
+    )
 
 
 @contextlib.contextmanager
