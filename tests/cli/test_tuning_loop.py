@@ -157,6 +157,31 @@ def test_the_prompt_of_the_training_reaches_chat_and_ollama_by_every_way(monkeyp
     assert make_app.call_args.kwargs["template_options"] == {"enable_thinking": False}
 
 
+@pytest.mark.not_quick
+def test_gc_keeps_a_superseded_import_that_its_source_cannot_bring_back():
+    job = {"entry": "tokenmill.training.checkpointing.pretrained.run_import", "inputs": {"model": "model"}}
+    shards = {}
+    for name in ("gone", "overwritten", "unchanged", "current"):
+        shutil.copytree("published", name)
+        recipe = {"name": "import", "inputs": {"model": name}, "jobs": {"import-model": job}}
+        Path("import.yaml").write_text(json.dumps(recipe))
+        invoke("run", "import.yaml", "--run-dir", "runs/a", "--executor", "local")
+        shards[name] = shard("a")
+    shutil.rmtree("gone")
+    next(Path("overwritten").glob("*.safetensors")).write_bytes(b"other weights")
+    printed = invoke("gc", "runs/a", "--superseded", "--release")
+    assert [name for name, path in shards.items() if not path.exists()] == ["unchanged"]
+    assert printed.count("last copy") == 2
+
+
+@pytest.mark.not_quick
+def test_a_plan_warns_of_a_named_column_that_is_not_read():
+    write_rows(Path("rows.jsonl"), [{"task": str(n), "prompt": "a", "completion": "b"} for n in range(20)])
+    words = ["plan", "sft", *(f"--set={each}" for each in SETTINGS), "--prompt-column", "task"]
+    assert "in place of the column" in invoke(*words)
+    assert "in place of the column" not in invoke(*words, "--set=only_columns=[task,completion]", "--check")
+
+
 def test_bad_rows_are_found_before_the_import():
     Path("rows.jsonl").write_text('{"ask": "a", "reply": "b"}\n')
     assert "--prompt-column NAME" in tune("bad", code=1)

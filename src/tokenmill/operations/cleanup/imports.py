@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.errors import TokenmillError
 from tokenmill.listing.locations import list_input, needs_pin
 from tokenmill.operations.cleanup.needed import NeededResults, has_port
 from tokenmill.run_folder.changes import changed_inputs
@@ -48,6 +49,20 @@ def stat_free_imports(run_url: str, needed: NeededResults) -> list[os.stat_resul
     ]
     files = stat_imported_weights(run_url) if free else {}
     return [status for name in free for status in files.get(f"{name}.checkpoint", ())]
+
+
+def may_be_last_copy(folder: JobFolder) -> bool:
+    """Return whether a job is an import that still has its weights, which its source may not bring back."""
+    manifest = folder.manifest()
+    if not manifest or not _is_import(folder.job):
+        return False
+    weights = [output["path"] for output in manifest["outputs"] if output["name"].startswith("checkpoint/")]
+    if not any(storage.exists(folder.at(path)) for path in weights):
+        return False
+    try:
+        return not _has_source(folder)
+    except (TokenmillError, OSError):  # an unreadable source brings nothing back
+        return True
 
 
 def _only_evaluates(folders: Collection[JobFolder]) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
+from tokenmill.operations.cleanup.imports import may_be_last_copy
 from tokenmill.operations.cleanup.needed import NeededResults, is_complete
 from tokenmill.run_folder.files.layout import is_reference
 from tokenmill.run_folder.files.marks import mark_superseded
@@ -74,6 +75,8 @@ def find_superseded(run_url: str, needed: NeededResults) -> tuple[list[Supersede
             reasons[folder.url] = "another job or run may read its results"
         elif IN_USE in read_holds(folder.at("progress")).values():
             reasons[folder.url] = "a command or a job is reading one of its checkpoints"
+        elif may_be_last_copy(folder):
+            reasons[folder.url] = "it may be the last copy of an imported model"
         elif not needed.is_ancestor(folder):
             found.append(SupersededJob(folder))
         else:
