@@ -4,7 +4,7 @@ import io
 import json
 import re
 import zipfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,7 +22,25 @@ _MIN_SHARE = 0.7
 """A string with so many n-grams, of which this share is from removed documents, quotes one."""
 _MIN_ID_CHARACTERS = 12
 """A shorter id may be any word or number of a message."""
-_TOKEN = re.compile(r"""[^\s'"]+""")
+_TOKENS = (
+    re.compile(r"""[^\s'"]+"""),
+    re.compile(r"""[^\s'"`()<>\[\]{}=,]+"""),
+    re.compile(r"""https?://[^\s"]+"""),
+)
+"""A bracket or an apostrophe may enclose a name or be part of it, so a message is split in several ways."""
+_OPENING = "([{<`"
+_CLOSING = ")]}>`':,;.!?"
+_MAX_OWN_CLOSING = 3
+"""Closing characters that may end a name itself, as in ``/wiki/Help_(Inc.)``."""
+
+
+def _list_possible_names(text: str) -> Iterator[str]:
+    """Yield the words and URLs of a message, with and without the punctuation around them."""
+    for token in {token for pattern in _TOKENS for token in pattern.findall(text)}:
+        for name in {token, token.lstrip(_OPENING)}:
+            yield name
+            ends = range(len(name.rstrip(_CLOSING)), len(name))
+            yield from (name[:end] for end in ends[: _MAX_OWN_CLOSING + 1])
 
 
 def describe_traces(entries: Mapping[str, Any], hits: Sequence[DocumentHit]) -> dict[str, Any]:
@@ -53,9 +71,8 @@ class Traces:
 
     def is_named(self, text: str) -> bool:
         """Return whether a message has the id or the URL of a removed document."""
-        for token in _TOKEN.findall(text):
-            name = token.rstrip(":,;.)")
-            if token in self._names or name in self._names:
+        for name in _list_possible_names(text):
+            if name in self._names:
                 return True
             if name.startswith(("http://", "https://")) and self._rules.match_url(name):
                 return True
