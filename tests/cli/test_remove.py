@@ -315,6 +315,14 @@ def test_the_survivor_of_a_removed_duplicate_stays_and_what_cannot_be_edited_is_
     assert [each["path"] for each in result["left"]] == ["notes.txt", "chats.jsonl"]
 
 
+def test_added_files_in_formats_that_are_not_searched_are_named(run):
+    added = [f"jobs/{folders_of(str(run))['clean'].folder_name}/notes.rst", "mine/notes", "rows.xlsx"]
+    for path in [*added, "output_files/0.path"]:
+        (run / path).parent.mkdir(exist_ok=True)
+        (run / path).write_text(SECRET)
+    assert [file["path"] for file in remove(run, "--text", SECRET)["left"]] == added
+
+
 def test_nothing_runs_until_an_interrupted_removal_is_finished(run, monkeypatch):
     move, moved = journal._move, []
 

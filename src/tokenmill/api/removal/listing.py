@@ -93,9 +93,11 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
     """Yield the files of the run that may still hold the documents afterwards."""
     files = findings.files
     deleted = set(list_deleted(findings))
+    extras = [path for path, file in files.files.items() if file.is_unsearched_extra]
     reasons = {
         "it quotes a removed text, and only you can edit it": findings.quoting,
         "it is damaged, and could not be searched": findings.unreadable,
+        "its format is not searched; check it yourself, and move it out of the run": extras,
         "it is a symbolic link, which is not followed": files.links,
         "it is another run; give the command to that one too": files.inner_runs,
     }

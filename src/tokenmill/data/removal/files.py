@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill import storage
+from tokenmill.listing.file_types import find_type
 from tokenmill.operations.passes.folders import PASS_PATH
 from tokenmill.operations.passes.steps import StepItem
 from tokenmill.run_folder.files.paths import (
@@ -25,7 +26,7 @@ from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import FOLDER
-from tokenmill.storage.names import MANIFEST_JSON, RUN_JSON
+from tokenmill.storage.names import MANIFEST_JSON, PICKLES, RUN_JSON
 
 __all__: list[str] = []
 
@@ -56,6 +57,11 @@ _JOB_KINDS: dict[Kind, str] = {
     "text": _TEXT,
 }
 """The same for a path below a job's folder."""
+_RUN_STATE = (
+    rf"{_RUN_KINDS['other']}|(alerts|allocations|controllers|output_files|torchrun|{PICKLES})/.*"
+    r"|\.shared-with-group"
+)
+"""Paths outside the jobs at which a file of an unknown format is tokenmill's own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +91,19 @@ class RunFile:
     def is_leftover(self) -> bool:
         """Whether it is an output that no commit record names: of a dead attempt, or withdrawn."""
         return not self.name and bool(self.port)
+
+    @property
+    def is_unsearched_extra(self) -> bool:
+        """Whether its format is not searched, and it is neither an output nor the state of the run."""
+        if self.kind != "other" or self.port or not self.num_bytes:
+            return False
+        place = parse_job_path(self.path)
+        if place is None or place.run_url:
+            return not re.fullmatch(_RUN_STATE, self.path)
+        # A job's own state has many formats, so only those of documents stand out.
+        found = find_type(self.path)
+        is_document = found.group == "document" or found.format == "xlsx"
+        return is_document and not re.fullmatch(_JOB_KINDS["other"], place.inner)
 
     def to_item(self, *more: object, share: float = 1.0) -> StepItem:
         """Return the item of a step that works on a share of its bytes: its fields, then further values."""
