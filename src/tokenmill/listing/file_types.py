@@ -44,6 +44,13 @@ _SELF_COMPRESSED = ("parquet", "arrow", "xlsx")
 _DOCUMENT_FORMATS = ("text", "html", "pdf", *CONVERTED_FORMATS)
 _TABLES = ("csv", "tsv", "xlsx", "json", "xml")
 _ARCHIVES = ("zip", "tar", "tgz", "7z", "rar", "wacz")
+_MEDIA = (
+    "eot otf pfb ttc ttf woff woff2 "
+    "aac ac3 amr ape flac m4a m4b mka oga ogg opus weba wma "
+    "3gp asf flv m2ts m4v mkv ogv vob wmv "
+    "apng arw avif cr2 cr3 dng emf heic icns jfif jp2 jxl nef psd svgz tga webp wmf xcf"
+)
+"""Fonts, sound, video and images that ``mimetypes`` may lack, depending on the version of Python."""
 _EXTENSION = re.compile(r"[a-z0-9]{1,10}")
 _MAX_NOTES = 9
 """Documents that may be no more than the papers and notes of a data set."""
@@ -113,7 +120,8 @@ def _find_by_extension(extension: str, is_compressed: bool) -> FileType:
 def _list_media_extensions() -> set[str]:
     tables = mimetypes.MimeTypes().types_map  # Python's own, since those of the nodes may differ
     media = ("image/", "audio/", "video/", "font/")
-    return {end for table in tables for end, name in table.items() if name.startswith(media)}
+    known = {end for table in tables for end, name in table.items() if name.startswith(media)}
+    return known | {f".{extension}" for extension in _MEDIA.split()}
 
 
 def may_be_document(name: str, found: FileType) -> bool:
