@@ -768,6 +768,9 @@ def test_a_customer_is_removed_by_a_column_and_the_output_file_is_named(tmp_path
     assert [each["columns"] for each in found["documents"]] == [["from"]] * 2
     assert f"--output wrote {output}" in found["notes"][0]
     assert find_traces(run, ["c1@a.test"]) == []
+    output.unlink()
+    invoke("resume", run, "--output", output)
+    assert [json.loads(line)["id"] for line in output.read_text().splitlines()] == others
     # A later job keeps the rows of other customers that have the same text.
     output.unlink()
     start(tmp_path, only("clean", "kept"), rows, "--output", output)

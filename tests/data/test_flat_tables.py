@@ -6,6 +6,8 @@ import decimal
 import json
 import random
 import shlex
+import shutil
+import sys
 from pathlib import Path
 
 import openpyxl
@@ -23,6 +25,8 @@ from tokenmill.data.flat_tables.writing import write_table
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.rows import find_whole_piece, read_rows
 from tokenmill.errors import InputError
+from tokenmill.run_folder.output_files import list_output_files
+from tokenmill.run_folder.output_request import read_output_request
 
 pd = pytest.importorskip("pandas")
 pytestmark = pytest.mark.not_quick
@@ -378,3 +382,38 @@ def test_a_misspelled_path_is_refused():
 def test_a_formula_after_a_semicolon_is_quoted():
     write_cells("a.csv", ["x;=1+1;"])
     assert Path("a.csv").read_text().split()[1] == '"x;=1+1;"'
+
+
+def test_resume_writes_the_file_of_an_interrupted_run_but_not_of_a_copy(monkeypatch):
+    def interrupt(*args):
+        raise KeyboardInterrupt
+
+    rows = [{"text": "one two", "n": 1}, {"text": "three four", "n": 2}]
+    save(rows, "in.jsonl")
+    file = Path("out.jsonl").absolute()
+    flags = f"--output {file} --keep-columns"
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.api.driving.Notifier.follow", interrupt)
+        invoke("run dedup --data in.jsonl --run-dir a -o out.jsonl --keep-columns", code=130)
+    before = json.loads(invoke("record a --json"))
+    assert before["command"].endswith(flags)
+    invoke("resume a --dry-run")
+    shutil.copytree("a", "b")
+    assert f"tokenmill resume b {flags}" in invoke("resume b")
+    assert not file.exists()
+    invoke("resume a")
+    assert load("out.jsonl") == rows
+
+    file.write_text("edited")
+    assert f"tokenmill resume a {flags}" in invoke("resume a")
+    assert "exists already" in invoke(f"resume a {flags}", code=1)
+    assert file.read_text() == "edited"
+    monkeypatch.setattr("sys.argv", ["tokenmill", "resume"])
+    invoke("resume a --output out.csv")
+    Path("out.csv").unlink()
+    invoke(shlex.join(sys.argv[1:]))  # the words with which frozen code would start
+    assert load("out.csv") == rows
+    assert list_output_files("a") == [str(file.with_suffix(".csv")), str(file)]
+    assert json.loads(invoke("record a --json"))["identities"] == before["identities"]
+    monkeypatch.setattr("os.getuid", lambda: file.stat().st_uid + 1)
+    assert not read_output_request("a").is_own("a")

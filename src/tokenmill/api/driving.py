@@ -91,6 +91,7 @@ from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.changes import collect_kept_work
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.output_request import OutputRequest, save_output_request
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 from tokenmill.run_folder.secrets.declared import describe_webhooks, recipe_redactor
@@ -162,6 +163,7 @@ class RecipeRun:
     scope: DriverScope = field(default_factory=DriverScope)
     executor: Executor | None = None
     """The executor of the placement, if the caller keeps one for several starts."""
+    output_request: OutputRequest | None = None
 
 
 def load_run(
@@ -220,6 +222,7 @@ def start_run(
         shows_results=run.shows_results,
         details=manner.details,
         command=run.command,
+        output_request=run.output_request,
         scope=run.scope,
     )
     if not run.is_recorded:
@@ -397,6 +400,7 @@ class DriverArguments:
     shows_results: bool = True
     details: bool = False
     command: SavedCommand | None = None
+    output_request: OutputRequest | None = None
     planned_seconds: Mapping[str, float] = field(default_factory=dict)
     scope: DriverScope = field(default_factory=DriverScope)
 
@@ -435,6 +439,8 @@ def _save_options(
     """Store the options for ``resume``, which without them would run the jobs on the login node."""
     if work.command:
         save_command(run_dir, work.command)
+    if work.output_request:
+        save_output_request(work.output_request)
     save_placement(run_dir, placement)
     fabric_settings.record_settings(work.recipe, run_dir)
     save_notify_options(run_dir, notifier.options)

@@ -1,4 +1,4 @@
-"""``run --output FILE``: the last documents of a run in one file."""
+"""``--output FILE`` of ``run`` and ``resume``: the last documents of a run in one file."""
 
 import os
 import shlex

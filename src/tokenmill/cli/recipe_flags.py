@@ -10,7 +10,7 @@ from typing import Any
 
 import typer
 
-from tokenmill import recipes
+from tokenmill import recipes, storage
 from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
@@ -27,6 +27,7 @@ from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.output_request import OutputRequest
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
@@ -83,6 +84,13 @@ class SplitLine:
 
             self.output_file = expand_local_path(self.output_file, "--output")
             check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
+
+    def build_output_request(self, run_dir: str) -> OutputRequest | None:
+        """Return what the run saves of ``--output FILE``, if the command has it."""
+        if not self.output_file:
+            return None
+        path = storage.absolute(self.output_file)
+        return OutputRequest(path=path, keeps_columns=self.keeps_columns, run_url=storage.absolute(run_dir))
 
     def set_output_file(self, path: str) -> None:
         """Take the file of ``--output``; as for other options, the last value counts."""
@@ -251,8 +259,8 @@ class RecipeCommand(TokenmillCommand):
         own = CommandLine(self.full_name, self.get_params(ctx), args, line.take)
         line.own_words = own.words()
         line.typed = ("tokenmill", str(self.name), *args)
-        if self.name == "resume" and (line.job_name or line.output_file):
-            refuse_usage(ctx, "Only `run` takes --job-name and --output FILE. Repeat that command with them.")
+        if self.name == "resume" and line.job_name:
+            refuse_usage(ctx, "Only `run` takes --job-name, which names the run folder. Leave it out.")
         names_recipe = bool(line.arguments) and self.name not in ("resume", "submit")
         if names_recipe and own.has(*ctx.help_option_names):
             with show_errors(debug=False):

@@ -16,6 +16,7 @@ from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.files.paths import name_job
+from tokenmill.run_folder.output_request import read_output_request
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX, RunRecord, RunSoftware
 from tokenmill.run_folder.record.stored import read_record
@@ -81,6 +82,8 @@ def _describe_command(run_url: str) -> str:
             saved.recipe,
             *(word for each in saved.overrides for word in ("--set", each)),
         ]
+        if request := read_output_request(run_url):
+            words += request.words()
         # The jobs no longer have the secret of an override that a later one has replaced.
         redactor = redactor_of(run_url) | build_redactor(words, {}, ())
         return shlex.join(map(redactor.text, words))

@@ -31,7 +31,7 @@ from tokenmill.cli.command import (
     SetOption,
 )
 from tokenmill.cli.recipe_flags import current_line, recipe_command
-from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.cli.run import serve_torchrun_rank, write_documents
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
@@ -43,6 +43,7 @@ from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.output_request import OutputRequest, read_output_request
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.names import PICKLES
@@ -90,7 +91,7 @@ def resume(
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had.
 
     It takes the flags of `run`, which `tokenmill run RECIPE --help` lists. A training continues from its
-    newest checkpoint with the changed options.
+    newest checkpoint with the changed options. The file of an earlier --output FILE is written at the end.
     """
     _refuse_step_name(run_dir)
     confirm_run(run_dir)
@@ -109,6 +110,7 @@ def resume(
     resumption = replace(resumption, given=_list_given_trainings(overrides))
     if not update_code and not dry_run:
         _check_frozen_code(run_dir, overrides, resumption)
+        _pass_output_to_frozen_code(run_dir)
         use_frozen_code(run_dir, chosen, "resume")
     if not dry_run and storage.list_names(storage.join(run_dir, PICKLES)):
         confirm_remote_modules(run_dir, ["its pickles"])
@@ -121,12 +123,56 @@ def resume(
         else:
             run = _keep_run(run_dir, releasing(loaded) if release else loaded, update_code)
         run = replace(run, recipe=_without_last_stops(run.recipe, run.overrides), resumption=resumption)
+        line = current_line()
+        is_detached = detach or controller != "process"
+        line.check_output(run.recipe, run_dir, is_detached=is_detached)
+        run = replace(run, output_request=line.build_output_request(run_dir))
         if dry_run:
             print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
         manner = RunMode(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
+    if dry_run:
+        return
+    request = run.output_request or _find_earlier_output(run, is_detached=is_detached)
+    if request:
+        write_documents(run_dir, request.path, output, keeps_columns=request.keeps_columns)
+
+
+def _find_earlier_output(run: RecipeRun, *, is_detached: bool) -> OutputRequest | None:
+    """Return an earlier ``--output`` if it may be written unasked, or else print the command for it."""
+    request = read_output_request(run.run_dir)
+    if request is None:
+        return None
+    from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
+
+    reason = "the run may be a copy, or someone else's"
+    if request.is_own(run.run_dir):
+        try:
+            check_output_file(run.recipe, run.run_dir, request.path, is_detached=is_detached)
+        except ConfigError as error:
+            reason = error.what
+        else:
+            return request
+    command = shlex.join(["tokenmill", "resume", run.run_dir, *request.words()])
+    print_warning(
+        f"warning: this command does not write {request.path}, since {reason}. "
+        f"Run this, with another name if the file exists: {command}"
+    )
+    return None
+
+
+def _pass_output_to_frozen_code(run_dir: str) -> None:
+    """Put ``--output FILE`` back among the words with which the command may start again."""
+    line = current_line()
+    if not line.output_file:
+        return
+    if lacks_module(run_dir, OutputRequest.__module__):
+        what = "the run's frozen code is from a release whose `resume` does not take --output"
+        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
+    if sys.argv[1:2] == ["resume"]:
+        sys.argv[2:2] = [f"--output={line.output_file}", f"--keep-columns={str(line.keeps_columns).lower()}"]
 
 
 def _refuse_step_name(run_dir: str) -> None:

@@ -2,7 +2,7 @@
 
 import sys
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import typer
 
@@ -70,15 +70,21 @@ def run(
         line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
         if manner.dry_run:
             print_flag_values(of_flags, output, loaded.overrides)
+        loaded = replace(loaded, output_request=line.build_output_request(folder))
         start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
-        from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
+        write_documents(folder, line.output_file, output, keeps_columns=line.keeps_columns)
 
-        count, notes = write_output_file(folder, line.output_file, keeps_columns=line.keeps_columns)
-        for note in notes:
-            print_note(note)
-        if not output.quiet:
-            print(f"documents in {line.output_file}: {count:,}", file=sys.stderr)
+
+def write_documents(run_dir: str, path: str, output: Output, *, keeps_columns: bool) -> None:
+    """Write the file of ``--output``, and print how many documents it has."""
+    from tokenmill.api.output_file import write_output_file  # deferred: it imports all readers
+
+    count, notes = write_output_file(run_dir, path, keeps_columns=keeps_columns)
+    for note in notes:
+        print_note(note)
+    if not output.quiet:
+        print(f"documents in {path}: {count:,}", file=sys.stderr)
 
 
 def _reads_given_model(recipe: str) -> bool:

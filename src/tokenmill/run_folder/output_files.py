@@ -1,4 +1,4 @@
-"""The paths of the files that ``run --output`` has written, which a removal names since it cannot edit them.
+"""The paths of the files that ``--output`` has written, which a removal names since it cannot edit them.
 
 output_files/DIGEST.path    one absolute path or URL, so that two commands never write the same record
 """

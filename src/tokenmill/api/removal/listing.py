@@ -191,10 +191,11 @@ def _describe_output_files(findings: ScanResult) -> Iterator[str]:
     rewritten = {findings.files.files[path].url for path in findings.hits}
     for url in list_output_files(findings.files.url) if findings.hits else ():
         if url not in rewritten:
+            command = shlex.join(["tokenmill", "resume", findings.files.url, "--output", url])
             yield (
                 f"--output wrote {url}, which may hold them and is not changed. After the removal, delete "
-                f"that file and its copies, and repeat the run's command with --output {shlex.quote(url)} "
-                "(and with --keep-columns, if that file was written with it)"
+                f"that file and its copies, and run `{command}` "
+                "(with --keep-columns, if that file was written with it)"
             )
 
 
