@@ -1,6 +1,7 @@
 """``tokenmill evaluate`` on the rows that ``sft`` reads, on a task's YAML, by a reward, behind an API."""
 
 import json
+import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -21,7 +22,8 @@ from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.evaluation.tasks.own_files import sort_task_files
+from tokenmill.evaluation.tasks.own_files import list_pieces, sort_task_files
+from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.recipes.benchmarks import Benchmarking
 from tokenmill.recipes.benchmarks_config import BenchmarkedModel, BenchmarksConfig
 from tokenmill.tokens.files import load_tokenizer
@@ -347,3 +349,24 @@ def test_unknown_columns_are_listed_and_named_as_for_sft(server, encoding):
         evaluate(server, "de.csv", prompt_column="Typo", **options)
     rows = evaluate(server, "de.csv", prompt_column="Deutsch", **options).rows
     assert [(row["value"], row["num_items"]) for row in rows] == [(1, 3), (1, 3)]
+
+
+def test_choices_and_shots_that_are_left_out_are_named_under_a_limit(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("quiz.csv").write_text("question,A,B,answer\nFrance?,Lima,Paris,B\nPeru?,Lima,Rome,A\n")
+    Path("choices.train.csv").write_text("question,A,B,answer\nItaly?,Rome,Oslo,A\n")
+    [piece] = list_pieces(["quiz.csv"])
+    asks = {"*": PromptingConfig(num_shots=1)}
+    manager = TaskManager("", {}, asks, (), ())
+    list(manager.read(piece, 1))
+    shots, unused, fix = manager.warnings
+    assert "no few-shot examples" in shots
+    assert unused.endswith("column A, column B")
+
+    subprocess.run(["sh", "-c", fix.splitlines()[-1]], check=True)
+    files = sort_task_files(["quiz.csv", "choices.yaml"])
+    manager = TaskManager("", files.formats, asks, list_pieces(files.definitions), list_pieces(files.shots))
+    [item] = manager.read(piece, 1)
+    assert "Italy? Answer: Rome" in item.prefix
+    assert (item.choices, item.gold) == ((" Lima", " Paris"), 1)
+    assert not manager.warnings

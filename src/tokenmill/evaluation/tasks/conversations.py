@@ -8,7 +8,10 @@ calls are a second task, so that a few calls do not change what the score of the
 
 import dataclasses
 import itertools
+import json
 import re
+import shlex
+import string
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -164,30 +167,52 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
         firsts.setdefault(reason, f"{place}: {detail}")
 
     account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
-    for place, row in _read_rows(piece, config, account):
-        try:
-            with row_errors(), renaming(row, config.columns) as usual:
-                problems, names = _build_problems(usual, config, task_name(piece), place)
-        except RowError as error:
-            leave_out(place, *error.args)
-            continue
-        counts["kept"] += 1
-        if has_shadowed_column(row, config.columns) and SHADOWED_COLUMN_WARNING not in warnings:
-            warnings.append(SHADOWED_COLUMN_WARNING)
-        unused.update(names)
-        for problem in problems:
-            check_item(problem, place)
-            yield problem
-    _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
-    for reason, first in firsts.items():
+    try:
+        for place, row in _read_rows(piece, config, account):
+            try:
+                with row_errors(), renaming(row, config.columns) as usual:
+                    problems, names = _build_problems(usual, config, task_name(piece), place)
+            except RowError as error:
+                leave_out(place, *error.args)
+                continue
+            counts["kept"] += 1
+            if has_shadowed_column(row, config.columns) and SHADOWED_COLUMN_WARNING not in warnings:
+                warnings.append(SHADOWED_COLUMN_WARNING)
+            unused.update(names)
+            for problem in problems:
+                check_item(problem, place)
+                yield problem
+        _check_counts(counts, firsts, is_whole=piece.start == 0 and piece.end == piece.num_bytes)
+    finally:  # a limit closes this generator before the last row
+        for reason, first in firsts.items():
+            warnings.append(
+                f"{counts[reason]:,} of {counts.total():,} rows are not scored ({reason}); "
+                f"the first is {first}"
+            )
+        warnings += _describe_unused(unused, piece, config)
+
+
+def _describe_unused(unused: Counter[str], piece: Piece, config: ConversationsConfig) -> list[str]:
+    """Return the warnings about the parts of rows that are in no prompt."""
+    renamed = {f"column {own.partition('.')[0]}" for own in config.columns.values()}
+    names = [name for name, _ in unused.most_common() if name not in renamed]
+    if not names:
+        return []
+    warnings = [f"the model is not shown these parts of {piece.name}: {', '.join(names[:_MAX_UNUSED_NAMES])}"]
+    letters = [letter for letter in string.ascii_uppercase if f"column {letter}" in names]
+    if letters[:2] == ["A", "B"]:
+        definition = {
+            "kind": "multiple_choice",
+            "name": "choices",
+            "query": "Question: {{ question }} Answer:",
+            "choices": ["{{ " + letter + " }}" for letter in letters],
+            "gold": "{{ " + json.dumps(letters) + ".index(answer) }}",
+        }
         warnings.append(
-            f"{counts[reason]:,} of {counts.total():,} rows are not scored ({reason}); the first is {first}"
+            "to score it as multiple choice, by the columns question and answer, "
+            f"add choices.yaml to the tasks:\n  echo {shlex.quote(json.dumps(definition))} > choices.yaml"
         )
-    for own in config.columns.values():
-        del unused[f"column {own.partition('.')[0]}"]
-    if unused:  # such as the choices of a question
-        listed = ", ".join(name for name, _ in unused.most_common(_MAX_UNUSED_NAMES))
-        warnings.append(f"the model is not shown these parts of {piece.name}: {listed}")
+    return warnings
 
 
 def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> Iterator[tuple[str, Row]]:

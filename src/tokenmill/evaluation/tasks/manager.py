@@ -16,7 +16,7 @@ import fnmatch
 import functools
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill.config.values import unknown
@@ -210,10 +210,16 @@ class TaskManager:
             items = self._read(dataclasses.replace(piece, end=piece.num_bytes), name)
             has_subtasks = source and name != PREPARED and self.benchmarks[name].subtask_key
             yield from _spread(list(items), max_items) if has_subtasks else _take_first(items, max_items)
+            items.close()  # the reader then gives its warnings
 
-    def _read(self, piece: Piece, name: str) -> Iterator[Item | Problem]:
+    def _read(self, piece: Piece, name: str) -> Generator[Item | Problem, None, None]:
         if name == PREPARED and paths.is_description(piece.url):  # such as the README of a dataset folder
             return
+        if name == PREPARED and self._asks.get(OTHERS, PromptingConfig()).num_shots:
+            self.warnings.append(
+                f"the prompts of {piece.name} get no few-shot examples; these need a task definition "
+                "NAME.yaml among the tasks, and solved rows in NAME.train.csv or NAME.train.jsonl beside it"
+            )
         if self.holds_conversations(piece):
             self.conversation_metrics |= list_metrics(piece, self._conversations)
             yield from read_conversations(piece, self._conversations, self.warnings)
