@@ -97,6 +97,9 @@ def project(tmp_path, monkeypatch):
 
 
 SAME = {
+    "own-model --steps 8": "train.num_steps=8 warmup_steps=4",
+    "own-model --steps 8 --warmup-steps 1": "train.num_steps=8 warmup_steps=1",
+    "own-model --steps 10": "train.num_steps=10",
     "dedup --output-format parquet": "jobs.dedup.config.writer.format=parquet",
     "dedup --ngram 13": "ngram_words=13",
     "llama-135m --scheduler cosine": "schedule.shape=cosine",
@@ -743,3 +746,10 @@ def test_a_new_alias_leaves_the_flag_to_a_key_of_the_user(project, monkeypatch, 
     (project / "mine.yaml").write_text(json.dumps(values))
     _, [override] = translate(f"mine.yaml --{key} 3")
     assert override.key == f"jobs.mine.config.{key}"
+
+
+def test_weighted_documents_get_the_commands_that_mix_them(project):
+    with pytest.raises(ConfigError, match=r'"a": 0\.7, "b": 0\.3') as caught:
+        translate("own-model --data a.jsonl:7 b.jsonl:3")
+    commands = caught.value.fix.split("tokenmill run ")[1:]
+    assert [translate(line)[0] for line in commands] == ["tokens", "mixture-training"]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
@@ -104,6 +105,24 @@ def compute_flags(
         if name in computed:
             rule(computed[name])
     return training.values
+
+
+def shorten_default_warmups(outline: RecipeOutline, note: Callable[[str], object]) -> list[Override]:
+    """Return the warm-ups of the sized pretrainings that set none, and are too short for the default one."""
+    from tokenmill.training.schedules.lr import ScheduleConfig  # deferred: other flags start without it
+
+    overrides = []
+    for job in outline.select_jobs("pretraining"):
+        if "size" not in read_mapping(outline.jobs[job], "inputs"):
+            continue
+        config = read_mapping(outline.jobs[job], "config")
+        steps = config.get("num_steps")
+        schedule = config.get("schedule", {})
+        is_open = isinstance(schedule, Mapping) and "warmup_steps" not in schedule
+        if is_open and isinstance(steps, int) and 0 < steps < ScheduleConfig.warmup_steps:
+            overrides.append(Override.from_value(f"jobs.{job}.config.schedule.warmup_steps", steps // 2))
+            note(f"--steps {steps} shortens the warm-up of {job} to --warmup-steps {steps // 2}")
+    return overrides
 
 
 class _Training:

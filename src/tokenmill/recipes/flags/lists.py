@@ -1,10 +1,12 @@
 """Lists with commas and weights, as other tools take them for inputs and rewards."""
 
 import importlib.util
+import json
 import os
 import re
 import shlex
 from dataclasses import replace
+from pathlib import Path
 
 from tokenmill.config import yaml_values
 from tokenmill.config.custom import add_module_folder, is_on_path
@@ -30,6 +32,22 @@ def split_paths(flag: TypedFlag) -> tuple[list[str], list[float]]:
         paths += [part[0] for part in parts]
         weights += [float(part[1]) for part in parts if part[1:]]
     return paths, weights
+
+
+def describe_mixing(paths: list[str], weights: list[float]) -> str:
+    """Return the commands that pretrain on documents in fixed shares; empty if their names are not plain."""
+    names = [Path(path).name if os.path.isdir(path) else Path(path).stem for path in paths]
+    if len(set(names)) < len(names) or not all(re.fullmatch(r"\w[\w-]*", name) for name in names):
+        return ""
+    shares = {name: weight / sum(weights) for name, weight in zip(names, weights, strict=True)}
+    return (
+        "the recipe mixture-training mixes them in these shares, without cleaning the documents:\n"
+        f"    echo {shlex.quote(json.dumps({'weights': shares}))} > weights.json\n"
+        f"    tokenmill run tokens --data {shlex.join(paths)} --set by_source=true "
+        "--validation-share 0.1 -o runs/sources\n"
+        "    tokenmill run mixture-training --tokens runs/sources:tokens.train "
+        "--heldout runs/sources:tokens.heldout --weights weights.json"
+    )
 
 
 def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:

@@ -18,9 +18,16 @@ from tokenmill.config.values import is_opposite
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.built_in import describe_built_in
-from tokenmill.recipes.flags.computed import PER_DEVICE, TOKEN_COUNT, compute_flags, is_computed, read_tokens
+from tokenmill.recipes.flags.computed import (
+    PER_DEVICE,
+    TOKEN_COUNT,
+    compute_flags,
+    is_computed,
+    read_tokens,
+    shorten_default_warmups,
+)
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
-from tokenmill.recipes.flags.lists import format_rewards, split_paths
+from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
 from tokenmill.recipes.flags.resuming import translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
@@ -103,6 +110,8 @@ def translate_flags(
             translator.preview([*overrides, *later]), resources, jobs, nodes, note
         )
         overrides = translator.add_computed(overrides, others, jobs, later)
+        if "steps" in others and not read_section(values, [*overrides, *later])[0]:
+            overrides += shorten_default_warmups(translator.preview([*overrides, *later]), note)
     translator.raise_errors(command)
     if resources and "resume" in command[1:2]:
         for text in describe_resized_gangs(
@@ -347,16 +356,20 @@ class _Translator:
         paths, weights = split_paths(flag)
         if not weights:
             return replace(flag, words=tuple(paths))
-        words = [flag.option, *paths]
-        fix = f"{shlex.join(words)} reads all rows of each; docs/reference/selection.md has weighted mixtures"
+        fix = 'see "Mixing (blending) multiple datasets" in docs/reference/selection.md'
+        if self.outline.select_jobs("examples"):
+            fix = 'see "Weighted datasets" in docs/reference/fine-tuning.md'
         can_replay = (
             self.inputs[name] == self.outline.data_input and "general" in self.inputs.keys() - self.flags
         )
+        can_mix = self.inputs[name] == "documents" and bool(self.outline.select_jobs("size"))
         if can_replay and len(paths) == len(weights) == 2 and all(weights):
             share = f"{weights[1] / sum(weights):g}"
             words = [flag.option, paths[0], "--general", paths[1], "--replay-share", share]
             fix = f"{shlex.join(words)} mixes them in these shares"
             self.corrections[flag] = words
+        elif can_mix and len(paths) == len(weights) > 1 and all(weights):
+            fix = describe_mixing(paths, weights) or fix
         raise ConfigError("a path takes no weight", where=str(flag), fix=fix)
 
     def _spell_key(self, name: str) -> str:
