@@ -193,3 +193,11 @@ def test_runs_without_an_evaluation_are_left_out(tmp_path: Path) -> None:
     code, text = say("leaderboard", str(empty))
     assert code != 0
     assert "there is nothing yet" in text
+
+
+def test_the_browser_view_of_two_runs_names_the_printed_comparison(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tokenmill.ui.server.serve_runs", lambda _, on_ready, **options: on_ready(8750))
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    assert "tokenmill evaluate a b --tasks piqa" in CliRunner().invoke(app, ["compare", "a", "b"]).output

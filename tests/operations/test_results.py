@@ -160,3 +160,9 @@ def test_the_page_has_the_tables_of_a_training_among_its_results():
     train = next(job for job in jobs if job["name"] == "train")
     train["figures"] += [{"kind": "table", "title": each, "columns": ["a"], "rows": [[1]]} for each in titles]
     assert [results_html({**REPORT, "jobs": jobs}).count(title) for title in titles] == [1, 1, 0]
+
+
+def test_a_run_without_a_training_prints_its_tokens(printed):
+    bars = {"kind": "bars", "title": "Tokens", "rows": [["train", 27786], ["heldout", 0]]}
+    job = {**REPORT["jobs"][0], "name": "tokens", "figures": [bars]}
+    assert "  tokens  train    27,786\n" in printed({**REPORT, "jobs": [job]})

@@ -3,6 +3,7 @@
 import logging
 import os
 import secrets
+import shlex
 import socket
 import sys
 from typing import Annotated
@@ -68,6 +69,9 @@ def ui(
             f"  {tunnel}",
             "Ctrl-C ends the server, and no run.",
         ]
+        if folders and len(folders) > 1:
+            evaluation = shlex.join(["tokenmill", "evaluate", *folders, "--tasks", "piqa"])
+            lines.append(f"To print the scores of the runs' models side by side instead: {evaluation}")
         output.show({"url": url, "ssh": tunnel}, lambda: print(*lines, sep="\n"), quiet=url)
         sys.stdout.flush()
 

@@ -168,6 +168,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     for job in report["jobs"]:
         for table in consent_figures(job, only_notable=True):
             _print_table(table)
+    _print_token_counts(report)
     results = results_of(report)
     if losses := _choose_losses(results, report):
         _print_losses(losses, has_final=any(each["title"].startswith(_FINAL_LOSSES) for each in results))
@@ -191,6 +192,20 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
         _print_skipped(job)
     for warning in language_warnings(report):  # last, beside the error of a job that got no documents
         print(f"\nwarning: {warning}")
+
+
+def _print_token_counts(report: Mapping[str, Any]) -> None:
+    """Print the tokens that each job has written, unless the run goes on to train on them."""
+    if any(job.get("training") or _find_loss(job) for job in report["jobs"]):
+        return
+    rows = [
+        [job["name"], split, int(count)]
+        for job in report["jobs"]
+        for figure in job["figures"]
+        if figure["title"] == "Tokens" and figure["kind"] == "bars"
+        for split, count in figure["rows"]
+    ]
+    _print_table({"title": "Tokens", "columns": ["job", "split", "tokens"], "rows": rows})
 
 
 def _choose_losses(

@@ -86,7 +86,7 @@ _EXPLANATIONS = {
     "rollback rewind revert restore": "`tokenmill resume RUN --from-step N` goes back to a checkpoint.",
     "average soup": AVERAGING,
     "count count-tokens wc": "`tokenmill run tokens --data FILES --tokenizer MODEL` tokenizes documents, "
-    "and runs/tokens/report.html then shows the number of tokens.",
+    "and prints the number of tokens.",
     "cat head sample": "`inspect RUN` shows documents, `tokens FILE` decodes tokens, `samples RUN STEP` "
     "shows a training's batch, and `generate MODEL` samples text.",
 }
