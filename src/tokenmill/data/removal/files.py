@@ -59,7 +59,7 @@ _JOB_KINDS: dict[Kind, str] = {
 """The same for a path below a job's folder."""
 _RUN_STATE = (
     rf"{_RUN_KINDS['other']}|(alerts|allocations|controllers|output_files|torchrun|{PICKLES})/.*"
-    r"|\.shared-with-group"
+    r"|\.shared-with-group|api_key"
 )
 """Paths outside the jobs at which a file of an unknown format is tokenmill's own."""
 
