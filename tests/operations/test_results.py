@@ -166,3 +166,9 @@ def test_a_run_without_a_training_prints_its_tokens(printed):
     bars = {"kind": "bars", "title": "Tokens", "rows": [["train", 27786], ["heldout", 0]]}
     job = {**REPORT["jobs"][0], "name": "tokens", "figures": [bars]}
     assert "  tokens  train    27,786\n" in printed({**REPORT, "jobs": [job]})
+
+
+@pytest.mark.parametrize("value", [0.25, float("nan"), float("inf"), None])
+def test_a_custom_figure_of_tokens_is_not_taken_for_a_count(printed, value):
+    bars = {"kind": "bars", "title": "Tokens", "rows": [["own share", value]]}
+    assert "own share" not in printed({**REPORT, "jobs": [{**REPORT["jobs"][0], "figures": [bars]}]})

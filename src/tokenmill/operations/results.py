@@ -204,6 +204,7 @@ def _print_token_counts(report: Mapping[str, Any]) -> None:
         for figure in job["figures"]
         if figure["title"] == "Tokens" and figure["kind"] == "bars"
         for split, count in figure["rows"]
+        if isinstance(count, int | float) and count % 1 == 0  # a custom job may draw other values
     ]
     _print_table({"title": "Tokens", "columns": ["job", "split", "tokens"], "rows": rows})
 
