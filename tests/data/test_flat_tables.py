@@ -6,7 +6,6 @@ import decimal
 import json
 import random
 import shlex
-import shutil
 import sys
 from pathlib import Path
 
@@ -26,7 +25,6 @@ from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.rows import find_whole_piece, read_rows
 from tokenmill.errors import InputError
 from tokenmill.run_folder.output_files import list_output_files
-from tokenmill.run_folder.output_request import read_output_request
 
 pd = pytest.importorskip("pandas")
 pytestmark = pytest.mark.not_quick
@@ -384,7 +382,7 @@ def test_a_formula_after_a_semicolon_is_quoted():
     assert Path("a.csv").read_text().split()[1] == '"x;=1+1;"'
 
 
-def test_resume_writes_the_file_of_an_interrupted_run_but_not_of_a_copy(monkeypatch):
+def test_resume_names_the_file_of_an_interrupted_run_and_writes_it_when_asked(monkeypatch):
     def interrupt(*args):
         raise KeyboardInterrupt
 
@@ -398,10 +396,9 @@ def test_resume_writes_the_file_of_an_interrupted_run_but_not_of_a_copy(monkeypa
     before = json.loads(invoke("record a --json"))
     assert before["command"].endswith(flags)
     invoke("resume a --dry-run")
-    shutil.copytree("a", "b")
-    assert f"tokenmill resume b {flags}" in invoke("resume b")
+    assert f"tokenmill resume a {flags}" in invoke("resume a")
     assert not file.exists()
-    invoke("resume a")
+    invoke(f"resume a {flags}")
     assert load("out.jsonl") == rows
 
     file.write_text("edited")
@@ -415,5 +412,3 @@ def test_resume_writes_the_file_of_an_interrupted_run_but_not_of_a_copy(monkeypa
     assert load("out.csv") == rows
     assert list_output_files("a") == [str(file.with_suffix(".csv")), str(file)]
     assert json.loads(invoke("record a --json"))["identities"] == before["identities"]
-    monkeypatch.setattr("os.getuid", lambda: file.stat().st_uid + 1)
-    assert not read_output_request("a").is_own("a")

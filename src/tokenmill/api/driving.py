@@ -232,9 +232,8 @@ def start_run(
         drive_run(work, run_dir, placement, telling, output)
     print_stops(loaded, run_dir)
     if detach:
-        leave_run(
-            run_dir, manner.controller, executor, exceeds_limits=exceeds_limits, kept=run.scope.kept_jobs
-        )
+        kept = run.scope.kept_jobs
+        leave_run(run_dir, manner.controller, executor, exceeds_limits=exceeds_limits, kept=kept)
 
 
 @contextlib.contextmanager
@@ -440,7 +439,7 @@ def _save_options(
     if work.command:
         save_command(run_dir, work.command)
     if work.output_request:
-        save_output_request(work.output_request)
+        save_output_request(run_dir, work.output_request)
     save_placement(run_dir, placement)
     fabric_settings.record_settings(work.recipe, run_dir)
     save_notify_options(run_dir, notifier.options)

@@ -85,12 +85,12 @@ class SplitLine:
             self.output_file = expand_local_path(self.output_file, "--output")
             check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
 
-    def build_output_request(self, run_dir: str) -> OutputRequest | None:
+    def build_output_request(self) -> OutputRequest | None:
         """Return what the run saves of ``--output FILE``, if the command has it."""
         if not self.output_file:
             return None
         path = storage.absolute(self.output_file)
-        return OutputRequest(path=path, keeps_columns=self.keeps_columns, run_url=storage.absolute(run_dir))
+        return OutputRequest(path=path, keeps_columns=self.keeps_columns)
 
     def set_output_file(self, path: str) -> None:
         """Take the file of ``--output``; as for other options, the last value counts."""

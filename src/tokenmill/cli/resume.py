@@ -91,7 +91,7 @@ def resume(
     """Continue a run and retry failed shards, with the values, executor and frozen code that it last had.
 
     It takes the flags of `run`, which `tokenmill run RECIPE --help` lists. A training continues from its
-    newest checkpoint with the changed options. The file of an earlier --output FILE is written at the end.
+    newest checkpoint with the changed options.
     """
     _refuse_step_name(run_dir)
     confirm_run(run_dir)
@@ -117,50 +117,42 @@ def resume(
     with use_repeated_modules(run_dir):
         if not dry_run:
             serve_torchrun_rank(chosen, run_dir)
-        loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
-        if overrides:
-            run = _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
-        else:
-            run = _keep_run(run_dir, releasing(loaded) if release else loaded, update_code)
+        run = _load_run(run_dir, overrides, release=release, update_code=update_code)
         run = replace(run, recipe=_without_last_stops(run.recipe, run.overrides), resumption=resumption)
         line = current_line()
         is_detached = detach or controller != "process"
         line.check_output(run.recipe, run_dir, is_detached=is_detached)
-        run = replace(run, output_request=line.build_output_request(run_dir))
+        run = replace(run, output_request=line.build_output_request())
         if dry_run:
             print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
         manner = RunMode(
             dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
         )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
-    if dry_run:
+    if not dry_run:
+        _write_output(run, output)
+
+
+def _load_run(run_dir: str, overrides: list[Override], *, release: bool, update_code: bool) -> RecipeRun:
+    """Return the stored run, with the overrides applied."""
+    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
+    if overrides:
+        return _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
+    return _keep_run(run_dir, releasing(loaded) if release else loaded, update_code)
+
+
+def _write_output(run: RecipeRun, output: Output) -> None:
+    """Write the file of this command's ``--output``, or else name the file of an earlier command."""
+    if request := run.output_request:
+        write_documents(run.run_dir, request.path, output, keeps_columns=request.keeps_columns)
         return
-    request = run.output_request or _find_earlier_output(run, is_detached=is_detached)
-    if request:
-        write_documents(run_dir, request.path, output, keeps_columns=request.keeps_columns)
-
-
-def _find_earlier_output(run: RecipeRun, *, is_detached: bool) -> OutputRequest | None:
-    """Return an earlier ``--output`` if it may be written unasked, or else print the command for it."""
-    request = read_output_request(run.run_dir)
-    if request is None:
-        return None
-    from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
-
-    reason = "the run may be a copy, or someone else's"
-    if request.is_own(run.run_dir):
-        try:
-            check_output_file(run.recipe, run.run_dir, request.path, is_detached=is_detached)
-        except ConfigError as error:
-            reason = error.what
-        else:
-            return request
-    command = shlex.join(["tokenmill", "resume", run.run_dir, *request.words()])
-    print_warning(
-        f"warning: this command does not write {request.path}, since {reason}. "
-        f"Run this, with another name if the file exists: {command}"
-    )
-    return None
+    # It is not written unasked: the run may be a copy, and a script that repeats `run` needs a new file.
+    if earlier := read_output_request(run.run_dir):
+        command = shlex.join(["tokenmill", "resume", run.run_dir, *earlier.words()])
+        print_warning(
+            f"warning: without --output, `resume` does not write {earlier.path}. "
+            f"Run this, with another name if the file exists: {command}"
+        )
 
 
 def _pass_output_to_frozen_code(run_dir: str) -> None:

@@ -70,7 +70,7 @@ def run(
         line.check_output(loaded.recipe, folder, is_detached=manner.detach or manner.controller != "process")
         if manner.dry_run:
             print_flag_values(of_flags, output, loaded.overrides)
-        loaded = replace(loaded, output_request=line.build_output_request(folder))
+        loaded = replace(loaded, output_request=line.build_output_request())
         start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
         write_documents(folder, line.output_file, output, keeps_columns=line.keeps_columns)

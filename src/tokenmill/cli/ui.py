@@ -62,20 +62,26 @@ def ui(
     def announce(chosen: int) -> None:
         url = f"http://127.0.0.1:{chosen}/?token={token}"
         tunnel = f"ssh -N -L {chosen}:127.0.0.1:{chosen} {user_name(os.getuid())}@{socket.gethostname()}"
-        lines = [
-            "Open this address; anyone on this host who has its token can see the runs:",
-            f"  {url}",
-            "If your browser is on another computer, first type there:",
-            f"  {tunnel}",
-            "Ctrl-C ends the server, and no run.",
-        ]
-        if folders and len(folders) > 1:
-            evaluation = shlex.join(["tokenmill", "evaluate", *folders, "--tasks", "piqa"])
-            lines.append(f"To print the scores of the runs' models side by side instead: {evaluation}")
+        lines = _describe_server(url, tunnel, folders or [])
         output.show({"url": url, "ssh": tunnel}, lambda: print(*lines, sep="\n"), quiet=url)
         sys.stdout.flush()
 
     serve_runs(urls, token=token, port=port, on_ready=announce, allowed_modules=allow_module or ())
+
+
+def _describe_server(url: str, tunnel: str, folders: list[str]) -> list[str]:
+    """Return the lines that say how to reach the server."""
+    lines = [
+        "Open this address; anyone on this host who has its token can see the runs:",
+        f"  {url}",
+        "If your browser is on another computer, first type there:",
+        f"  {tunnel}",
+        "Ctrl-C ends the server, and no run.",
+    ]
+    if len(folders) > 1:
+        evaluation = shlex.join(["tokenmill", "evaluate", *folders, "--tasks", "piqa"])
+        lines.append(f"To print the scores of the runs' models side by side instead: {evaluation}")
+    return lines
 
 
 def _check_folder(folder: str) -> str:

@@ -39,11 +39,12 @@ def read_rows(method: str, num_rows: int, max_characters: int) -> list[dict[str,
     rows: dict[str, dict[str, Any]] = {}
     with gzip.open(DATA / "alignment/preferences.jsonl.gz") as file:
         for pair in map(json.loads, file):
-            if len(pair["prompt"]) + max(len(pair["chosen"]), len(pair["rejected"])) <= max_characters:
-                row = {"prompt": [{"role": "user", "content": pair["prompt"]}]}
-                for name, source in METHODS[method][2].items():
-                    row[name] = [{"role": "assistant", "content": pair[source]}]
-                rows.setdefault(pair["prompt"], row)
+            if len(pair["prompt"]) + max(len(pair["chosen"]), len(pair["rejected"])) > max_characters:
+                continue
+            row = {"prompt": [{"role": "user", "content": pair["prompt"]}]}
+            for name, source in METHODS[method][2].items():
+                row[name] = [{"role": "assistant", "content": pair[source]}]
+            rows.setdefault(pair["prompt"], row)
     return list(rows.values())[:num_rows]
 
 

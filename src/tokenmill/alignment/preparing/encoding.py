@@ -109,9 +109,9 @@ def encode_rows(
             _note_limit(config, task)
             break
         try:
+            if has_shadowed_column(published, config.columns):
+                encoder.notes[SHADOWED_COLUMN_WARNING] += 1
             with renaming(published, config.columns) as row:
-                if has_shadowed_column(published, config.columns):
-                    encoder.notes[SHADOWED_COLUMN_WARNING] += 1
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 found = encode(_without_learned_label(config, row))
                 question = find_question(config, row, place, is_given=is_given)

@@ -166,12 +166,15 @@ def read_conversations(piece: Piece, config: ConversationsConfig, warnings: list
         counts[reason] += 1
         firsts.setdefault(reason, f"{place}: {detail}")
 
+    def build_problems(row: Row, place: str) -> tuple[list[Problem], list[str]]:
+        with row_errors(), renaming(row, config.columns) as usual:
+            return _build_problems(usual, config, task_name(piece), place)
+
     account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
     try:
         for place, row in _read_rows(piece, config, account):
             try:
-                with row_errors(), renaming(row, config.columns) as usual:
-                    problems, names = _build_problems(usual, config, task_name(piece), place)
+                problems, names = build_problems(row, place)
             except RowError as error:
                 leave_out(place, *error.args)
                 continue

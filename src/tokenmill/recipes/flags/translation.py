@@ -114,9 +114,8 @@ def translate_flags(
             overrides += shorten_default_warmups(translator.preview([*overrides, *later]), note)
     translator.raise_errors(command)
     if resources and "resume" in command[1:2]:
-        for text in describe_resized_gangs(
-            translator.outline, translator.preview([*overrides, *later]), nodes
-        ):
+        resized = translator.preview([*overrides, *later])
+        for text in describe_resized_gangs(translator.outline, resized, nodes):
             note(text)
     if "output-format" in others and "output-format" not in translator.declared:
         changed = translator.preview([*overrides, *later]).jobs.values()
