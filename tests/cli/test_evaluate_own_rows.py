@@ -370,3 +370,7 @@ def test_choices_and_shots_that_are_left_out_are_named_under_a_limit(tmp_path, m
     assert "Italy? Answer: Rome" in item.prefix
     assert (item.choices, item.gold) == ((" Lima", " Paris"), 1)
     assert not manager.warnings
+
+    Path("choices.yaml").write_text("# edited by the user\n")
+    assert subprocess.run(["sh", "-c", fix.splitlines()[-1]], check=False).returncode != 0
+    assert Path("choices.yaml").read_text() == "# edited by the user\n"

@@ -753,3 +753,12 @@ def test_weighted_documents_get_the_commands_that_mix_them(project):
         translate("own-model --data a.jsonl:7 b.jsonl:3")
     commands = caught.value.fix.split("tokenmill run ")[1:]
     assert [translate(line)[0] for line in commands] == ["tokens", "mixture-training"]
+
+
+def test_the_commands_that_mix_leave_existing_files_alone(project):
+    (project / "weights.json").write_text("{}")
+    (project / "runs/sources").mkdir(parents=True)
+    with pytest.raises(ConfigError) as caught:
+        translate("own-model --data a.jsonl:7 b.jsonl:3")
+    names = {word for word in caught.value.fix.split() if word.startswith(("weights", "runs/"))}
+    assert {name.partition(":")[0] for name in names} == {"weights-2.json", "runs/sources-2"}

@@ -211,9 +211,11 @@ def _describe_unused(unused: Counter[str], piece: Piece, config: ConversationsCo
             "choices": ["{{ " + letter + " }}" for letter in letters],
             "gold": "{{ " + json.dumps(letters) + ".index(answer) }}",
         }
+        # A worker does not see the folder in which this is typed; set -C makes the shell keep an older file.
+        command = f"(set -C; echo {shlex.quote(json.dumps(definition))} > choices.yaml)"
         warnings.append(
             "to score it as multiple choice, by the columns question and answer, "
-            f"add choices.yaml to the tasks:\n  echo {shlex.quote(json.dumps(definition))} > choices.yaml"
+            f"add choices.yaml to the tasks:\n  {command}"
         )
     return warnings
 

@@ -40,14 +40,27 @@ def describe_mixing(paths: list[str], weights: list[float]) -> str:
     if len(set(names)) < len(names) or not all(re.fullmatch(r"\w[\w-]*", name) for name in names):
         return ""
     shares = {name: weight / sum(weights) for name, weight in zip(names, weights, strict=True)}
+    # The commands are pasted as a whole, so they must neither overwrite nor read what is already there.
+    weights_file = _find_unused_path("weights", ".json")
+    run_dir = _find_unused_path("runs/sources", "")
     return (
         "the recipe mixture-training mixes them in these shares, without cleaning the documents:\n"
-        f"    echo {shlex.quote(json.dumps({'weights': shares}))} > weights.json\n"
+        f"    echo {shlex.quote(json.dumps({'weights': shares}))} > {weights_file}\n"
         f"    tokenmill run tokens --data {shlex.join(paths)} --set by_source=true "
-        "--validation-share 0.1 -o runs/sources\n"
-        "    tokenmill run mixture-training --tokens runs/sources:tokens.train "
-        "--heldout runs/sources:tokens.heldout --weights weights.json"
+        f"--validation-share 0.1 -o {run_dir}\n"
+        f"    tokenmill run mixture-training --tokens {run_dir}:tokens.train "
+        f"--heldout {run_dir}:tokens.heldout --weights {weights_file}"
     )
+
+
+def _find_unused_path(stem: str, suffix: str) -> str:
+    """Return a path that does not exist, such as ``weights.json`` or else ``weights-2.json``."""
+    path = stem + suffix
+    number = 1
+    while os.path.lexists(path):
+        number += 1
+        path = f"{stem}-{number}{suffix}"
+    return path
 
 
 def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:
