@@ -284,7 +284,8 @@ def test_every_example_and_every_advice_parses():
     for name, example in vocabulary.EXAMPLES.items():
         assert f"tokenmill {example}\n" in invoke(f"{name} -h").stdout
         parse(example)
-    lines = [names.split()[0] for names in other_commands._ADVICE if names != "version"]
+    offers = [names for names, advice in other_commands._ADVICE.items() if advice.words]
+    lines = [names.split()[0] for names in offers if names != "version"]
     for (commands, options), advice in vocabulary.OPTION_ADVICE.items():
         for name in commands.split():
             arguments = "a b" if name == "export" and advice.is_flag else "a"

@@ -77,20 +77,26 @@ _ADVICE = {
     "sinfo": Advice("A site file describes your cluster.", "site mine --probe"),
     "env check": Advice("", "doctor"),
     "version": Advice("", "--version"),
+    "rerun redo replay": Advice(REPEATING),
+    "cp copy clone fork branch": Advice(BRANCHING),
+    "mv move rename": Advice("Stop the run, and move its folder with `mv RUN NEW`. All commands work there."),
+    "rollback rewind revert restore": Advice(
+        "`tokenmill resume RUN --from-step N` goes back to a checkpoint."
+    ),
+    "average soup": Advice(AVERAGING),
+    "count count-tokens wc": Advice(
+        "`tokenmill run tokens --data FILES --tokenizer MODEL` tokenizes documents, "
+        "and prints the number of tokens."
+    ),
+    "cat head sample": Advice(
+        "`inspect RUN` shows documents, `tokens FILE` decodes tokens, `samples RUN STEP` "
+        "shows a training's batch, and `generate MODEL` samples text."
+    ),
 }
-"""``<DEFAULT>`` takes the next argument that was typed, and ``...`` all remaining words."""
-_EXPLANATIONS = {
-    "rerun redo replay": REPEATING,
-    "cp copy clone fork branch": BRANCHING,
-    "mv move rename": "Stop the run, and move its folder with `mv RUN NEW`. All commands work there.",
-    "rollback rewind revert restore": "`tokenmill resume RUN --from-step N` goes back to a checkpoint.",
-    "average soup": AVERAGING,
-    "count count-tokens wc": "`tokenmill run tokens --data FILES --tokenizer MODEL` tokenizes documents, "
-    "and prints the number of tokens.",
-    "cat head sample": "`inspect RUN` shows documents, `tokens FILE` decodes tokens, `samples RUN STEP` "
-    "shows a training's batch, and `generate MODEL` samples text.",
-}
-"""The answers to words for which no single command does what was typed."""
+"""``<DEFAULT>`` takes the next argument that was typed, and ``...`` all remaining words.
+
+An entry has no words if no single command does what was typed.
+"""
 
 
 def translate_command(words: Sequence[str]) -> list[str]:
@@ -167,11 +173,10 @@ def advise_command(words: Sequence[str]) -> str:
 
 
 def _look_up_advice(name: str, arguments: Sequence[str], options: Sequence[str]) -> str:
-    for names, explanation in _EXPLANATIONS.items():
-        if name in names.split():
-            return explanation
     for names, advice in _ADVICE.items():
         if name in names.split():
+            if not advice.words:
+                return advice.reason
             offered = _fill(advice.words, arguments, options)
             drops_words = not {*arguments, *options} <= set(offered)
             return f"{advice.reason} {suggest(offered, is_example=drops_words)}".lstrip()
