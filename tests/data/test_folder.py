@@ -296,6 +296,15 @@ def test_too_little_is_found_whatever_the_first_shard_holds(read, first):
         read(files, 10)
 
 
+def test_texts_without_an_ending_get_the_option_that_reads_them(read):
+    files = {"BSD": b"Redistribution is permitted.", "GPL-2": b"This program is free software."}
+    with pytest.raises(InputError, match="too few files") as caught:
+        read(files, input_kind="documents")
+    assert "--set jobs.read.config.reader.format=text" in caught.value.fix
+    assert "lost_files" not in caught.value.fix  # it would give an empty result
+    assert read(files, input_kind="documents", format="text")[0] == list(files)
+
+
 @pytest.mark.not_quick
 def test_a_workbook_of_a_folder_counts_what_it_leaves_out(read):
     book = openpyxl.load_workbook(io.BytesIO(workbook(["Pears"])))

@@ -257,9 +257,22 @@ def check_enough_is_left(task: Task, account: Account) -> None:
             where=f"job {task.job.name}",
             expected=f"at least {survey.num_needed} of {survey.num_candidates:,} files",
             got="\n    ".join([str(num_found), *_list_skipped(account, is_lost=True)[:5]]),
-            fix=f"{suggest_recipe(pieces[0].url)}convert or repair the others, or continue "
-            f"without them: --set jobs.{task.job.name}.tolerance.lost_files=true",
+            fix=suggest_recipe(pieces[0].url) + _advise_on_lost_files(task.job.name, account, num_found),
         )
+
+
+def _advise_on_lost_files(job: str, account: Account, num_found: int) -> str:
+    """Return the fix for an input of which only ``num_found`` files give text."""
+    if num_found:
+        option = f"--set jobs.{job}.tolerance.lost_files=true"
+        return f"convert or repair the others, or continue without them: {option}"
+    # Continuing without the files would only give an empty result.
+    if any(reason == "unknown_type" for _, reason, _ in account.files.skipped.values()):
+        return (
+            f"if all files are plain text: --set jobs.{job}.config.reader.format=text; "
+            "otherwise give each file the ending of its format, or convert it"
+        )
+    return "convert or repair the files"
 
 
 def _list_skipped(account: Account, *, is_lost: bool) -> Sequence[str]:
