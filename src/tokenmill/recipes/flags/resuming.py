@@ -1,11 +1,11 @@
-"""The flags ``--resume-from-checkpoint FOLDER`` and ``--stop-at-step N``, which every training takes."""
+"""The flags that stop and continue a training, such as ``--stop-at-step``."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__: list[str] = []
@@ -41,3 +41,22 @@ def translate_resuming(
         Override.from_value(f"inputs.{RESUME_INPUT}", flag.read_word()),
         Override.from_value(f"jobs.{chosen[0]}.inputs.{RESUME_INPUT}", RESUME_INPUT),
     ]
+
+
+def replace_earlier_steps(
+    outline: RecipeOutline, overrides: Sequence[Override], note: Callable[[str], object]
+) -> list[Override]:
+    """Return the overrides by which the epochs of a ``resume`` replace the steps of an earlier command.
+
+    Within one command the steps prevail, as in TRL. Here they would leave the new flag without an effect.
+    """
+    paths = [override.path for override in overrides]
+    replacing = []
+    for path in paths:
+        if path[:1] + path[2:] != ("jobs", "config", "num_epochs") or (*path[:-1], "num_steps") in paths:
+            continue
+        job = path[1]
+        if steps := read_mapping(outline.jobs[job], "config").get("num_steps"):
+            replacing.append(Override.from_value(f"jobs.{job}.config.num_steps", 0))
+            note(f"job {job}: --epochs replaces the earlier --steps {steps}")
+    return replacing

@@ -29,7 +29,7 @@ from tokenmill.recipes.flags.computed import (
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
-from tokenmill.recipes.flags.resuming import translate_resuming
+from tokenmill.recipes.flags.resuming import replace_earlier_steps, translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -113,7 +113,10 @@ def translate_flags(
         if "steps" in others and not read_section(values, [*overrides, *later])[0]:
             overrides += shorten_default_warmups(translator.preview([*overrides, *later]), note)
     translator.raise_errors(command)
-    if resources and "resume" in command[1:2]:
+    is_resume = "resume" in command[1:2]
+    if is_resume and "epochs" in others:
+        overrides += replace_earlier_steps(translator.outline, [*overrides, *later], note)
+    if is_resume and resources:
         resized = translator.preview([*overrides, *later])
         for text in describe_resized_gangs(translator.outline, resized, nodes):
             note(text)
