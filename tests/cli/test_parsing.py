@@ -461,6 +461,8 @@ def test_an_adapter_is_offered_as_the_model_only_on_its_own_base(line, answer):
         ("resume a --from-step 4 --lr 1e-4 --run-dir b", "cp -a"),
         ("resume a -o b", "cp -a"),
         ("show sft --dropped", "inspect RUN"),
+        ("report a b", "ui RUN OTHER"),
+        ("status a --config", "record RUN"),
     ],
 )
 def test_a_guess_without_an_equivalent_is_answered_with_the_way_to_do_it(line, way):

@@ -149,7 +149,9 @@ def _show_records(run_url: str, output: Output) -> None:
             print(f"to finish the last: tokenmill remove {shlex.quote(run_url)} --yes")
         elif not rows:
             print(
-                "Nothing has been removed from this run. Name a --domain, --url, --id, --text or --pattern."
+                "Nothing has been removed from this run. To remove documents, name a --domain, --url, --id, "
+                "--text or --pattern.\n"
+                "This command never deletes a whole run; `tokenmill gc` frees disk space."
             )
 
     value = {"run": run_url, "removals": list(map(asdict, removals))}

@@ -169,6 +169,19 @@ OPTION_ADVICE = {
     ("report", "--dropped --rejected"): Advice(
         "`tokenmill inspect RUN` shows the dropped documents with their reasons.", is_flag=True
     ),
+    ("inspect", "--dropped --rejected"): Advice(
+        "The page shows the dropped documents next to the kept ones.", is_flag=True, is_needless=True
+    ),
+    ("inspect", "--output -o"): Advice(
+        "The page is the run's inspect.html. All dropped documents are in each job's output `rejected`."
+    ),
+    ("status report", "--config --options --settings"): Advice(
+        "`tokenmill record RUN` prints the run's command with all values that were set.", is_flag=True
+    ),
+    ("gc", "--keep --keep-last"): Advice(
+        "Of a finished training, `gc` keeps the result and the permanent checkpoints. "
+        "--save-total-limit N limits those of a running one."
+    ),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
         "--gpus N gives the number of GPUs, and --gpu-type their type."

@@ -278,6 +278,11 @@ class CommandLine:
             return f"A server has one model, name and key. {suggest(['serve', 'MODEL', '--api-key', 'KEY'])}"
         if has_extra and self._command == "resume" and self.has("--run-dir"):
             return f"`resume` continues a run in its own folder. {BRANCHING}"
+        if has_extra and self._command == "report":
+            return (
+                "A report is of one run. `tokenmill ui RUN OTHER` compares the curves of several runs, "
+                "and `tokenmill evaluate RUN OTHER --tasks NAME` their models."
+            )
         if has_extra and self._command == "chat" and not self.has("--model"):
             return f"`generate` answers a single prompt. {suggest(['generate', '--chat', *self.words()])}"
         return ""
