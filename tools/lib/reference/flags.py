@@ -15,7 +15,11 @@ _HEAD = """# Flags of recipes
 You can write underscores in place of dashes.
 
 Every training also takes `--stop-at-step N` and `--resume-from-checkpoint FOLDER`: see
-[Checkpoints and resuming](resuming.md)."""
+[Checkpoints and resuming](resuming.md).
+
+The flags for resources apply to a recipe's [main jobs](../guide/configure.md), which are its training jobs if
+it has any. Its other jobs keep their own time limits and numbers of tasks, so they may use more GPUs at once
+than `--gpus` gives. `--dry-run` shows the resources of each job."""
 
 
 def format_flags_page() -> str:
