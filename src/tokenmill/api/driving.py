@@ -422,7 +422,9 @@ def drive_run(
             _drive_and_report(work, run_dir, placement, notifier, output)
     except KeyboardInterrupt as interrupt:
         run = shlex.quote(run_dir)
-        interrupt.add_note(f"the same command or `tokenmill resume {run}` continues")
+        output_words = work.output_request.words() if work.output_request else []
+        resume = shlex.join(["tokenmill", "resume", run_dir, *output_words])
+        interrupt.add_note(f"the same command or `{resume}` continues")
         if work.executor.queues:
             interrupt.add_note(f"tasks in the queue keep running until `tokenmill cancel {run}`")
         raise
