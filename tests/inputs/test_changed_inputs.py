@@ -206,6 +206,41 @@ def test_a_repeated_command_gives_the_results_of_the_present_files(name, event, 
     assert list_attempts() == attempts
 
 
+@pytest.mark.parametrize("name", ["rows", "model"])
+@pytest.mark.slow_except("rows")
+def test_resume_uses_new_inputs_with_the_options_that_the_run_has_now(name):
+    file, command, result = INPUTS[name]
+    change = {"rows": "--set filter.writer.format=parquet", "model": "--max-new-tokens 3"}[name]
+    start(command)
+    invoke(f"resume run {change}")
+    old = read_result(result)
+    edit(file)
+    if name == "rows":
+        assert "add --use-new-inputs" in invoke("resume run", code=1)
+    invoke("resume run --use-new-inputs")
+    start(f"{command} {change}", "new")
+    assert read_result(result) == read_result(result, "new") != old
+
+    attempts = list_attempts()
+    invoke("resume run --use-new-inputs")
+    invoke("resume run --keep-old-inputs")
+    assert read_result(result) == old
+    assert list_attempts() == attempts
+
+
+@pytest.mark.slow
+def test_resume_starts_a_training_on_new_tokens_again_only_when_asked():
+    tokens = Path("a.tokens").absolute()
+    write_tokens(tokens, seed=0)
+    start("run train.yaml --stop-at-step 1")
+    tokens.unlink()
+    write_tokens(tokens, seed=1)
+    assert "add --use-new-inputs" in invoke("resume run", code=1)
+    invoke("resume run --use-new-inputs")
+    start("run train.yaml", "new")
+    assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
+
+
 @pytest.mark.parametrize("choice", ["--keep-old-inputs", "--use-new-inputs", "requeue", "resume"])
 @pytest.mark.slow_except("--use-new-inputs")
 def test_an_unfinished_training_starts_again_only_when_asked(choice, monkeypatch):

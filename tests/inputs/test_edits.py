@@ -63,7 +63,7 @@ def test_content_decides_and_an_undone_edit_brings_the_results_back(rows):
     rows.write_text("text\ntwo\n")
     os.utime(rows, (stamp, stamp))
     assert "inputs.rows has changed" in invoke("plan recipe.yaml --run-dir run")
-    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    assert "add --keep-old-inputs" in invoke("resume run", code=1)
     for command in ("resume run", RUN):
         assert "warning: inputs.rows has changed" in invoke(f"{command} --keep-old-inputs")
     assert texts() == ["one"]
@@ -125,7 +125,7 @@ def test_an_input_that_is_cut_down_is_followed_again(rows, monkeypatch, caplog):
     invoke(RUN)
     rows.write_text("text\nnew\n")
     Path(folders_of("run")["first"].at("manifest.json")).unlink()
-    assert "resume run --keep-old-inputs" in invoke("resume run", code=1)
+    assert "add --keep-old-inputs" in invoke("resume run", code=1)
     invoke("resume run --keep-old-inputs")
     invoke(RUN)
     assert texts() == ["new"]

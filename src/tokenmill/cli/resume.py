@@ -50,6 +50,9 @@ from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
+_MODE_OPTIONS = ("dry_run", "details", "keep_old_inputs", "use_new_inputs")
+"""The options of ``ResumeOptions`` that belong to ``RunMode``."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeOptions(PlacementOptions):
@@ -73,6 +76,13 @@ class ResumeOptions(PlacementOptions):
     ] = None
     overrides: SetOption = None
     keep_old_inputs: KeepOption = False
+    use_new_inputs: Annotated[
+        bool,
+        typer.Option(
+            "--use-new-inputs",
+            help="Start the jobs again whose rows or model have changed, with their options.",
+        ),
+    ] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False
     details: DetailsOption = False
 
@@ -98,9 +108,9 @@ def resume(
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(given.pop("overrides", None))
-    dry_run = given.pop("dry_run", False)
-    keeps_old = given.pop("keep_old_inputs", False)
-    details = given.pop("details", False)
+    mode_options = {name: given.pop(name, False) for name in _MODE_OPTIONS}
+    manner = RunMode(detach=detach, controller=controller, **mode_options)
+    dry_run = manner.dry_run
     resumption = _read_resumption(given.pop("from_step", None))
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
@@ -110,6 +120,8 @@ def resume(
     resumption = replace(resumption, given=_list_given_trainings(overrides))
     if not update_code and not dry_run:
         _check_frozen_code(run_dir, overrides, resumption)
+        if manner.use_new_inputs:
+            _refuse_if_frozen_code_lacks("--use-new-inputs", run_dir)
         _pass_output_to_frozen_code(run_dir)
         use_frozen_code(run_dir, chosen, "resume")
     if not dry_run and storage.list_names(storage.join(run_dir, PICKLES)):
@@ -125,9 +137,6 @@ def resume(
         run = replace(run, output_request=line.build_output_request())
         if dry_run:
             print_flag_values(of_flags, output, run.overrides[-len(overrides) :])
-        manner = RunMode(
-            dry_run=dry_run, detach=detach, controller=controller, keep_old_inputs=keeps_old, details=details
-        )
         start_run(run, manner, chosen, load_notify_options(run_dir, telling), output)
     if not dry_run:
         _write_output(run, output)
@@ -160,11 +169,16 @@ def _pass_output_to_frozen_code(run_dir: str) -> None:
     line = current_line()
     if not line.output_file:
         return
-    if lacks_module(run_dir, OutputRequest.__module__):
-        what = "the run's frozen code is from a release whose `resume` does not take --output"
-        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
+    _refuse_if_frozen_code_lacks("--output", run_dir)
     if sys.argv[1:2] == ["resume"]:
         sys.argv[2:2] = [f"--output={line.output_file}", f"--keep-columns={str(line.keeps_columns).lower()}"]
+
+
+def _refuse_if_frozen_code_lacks(option: str, run_dir: str) -> None:
+    """Refuse an option that ``resume`` has had since 0.7.0, if the run's frozen code is older."""
+    if lacks_module(run_dir, OutputRequest.__module__):  # this module came with the same release
+        what = f"the run's frozen code is from a release whose `resume` does not take {option}"
+        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
 
 
 def _refuse_step_name(run_dir: str) -> None:

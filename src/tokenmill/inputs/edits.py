@@ -54,6 +54,7 @@ _LARGE = "large"
 _UNKNOWN = "unknown"
 """Placeholder for the digest of the content that an earlier release read."""
 _KEEP_OPTION = "--keep-old-inputs"
+_NEW_OPTION = "--use-new-inputs"
 SHIPPED_FILES = frozenset(
     [
         "data/quickstart_sources.yaml",
@@ -78,7 +79,7 @@ class EditOptions:
     keeps_old: bool = False
     """Keep the work on the earlier content, or return to it."""
     uses_new: bool = False
-    """Work on the present content, even in a requeued job."""
+    """Work on the present content, even in a requeued job, or if ``resume`` has to replace work for it."""
     is_resume: bool = False
     """The command is ``resume``, which keeps the work of earlier code and of an earlier model."""
     is_recorded: bool = False
@@ -200,7 +201,7 @@ class _Comparison:
             self._uncompared += self._models.list_other_files(given.paths, self._list_model_files(given))
         if digest == before:
             return
-        if self._options.is_recorded and not self._is_requeued:
+        if self._options.is_recorded and not (self._is_requeued or self._options.uses_new):
             _refuse_lost_work(self._recipe, given.name, given.paths, self._run_dir, before)
         if readers:
             self._first.setdefault(key, _UNKNOWN)
@@ -229,7 +230,8 @@ class _Comparison:
         """Keep the work on an edited input if the command is one that does, and return whether it is."""
         given = self._inputs[key]
         before = self._find_recorded(key)
-        if self._is_requeued or (self._options.is_resume and given.kind == "model"):
+        keeps_model = self._options.is_resume and given.kind == "model" and not self._options.uses_new
+        if self._is_requeued or keeps_model:
             keeper = "a requeued job" if self._is_requeued else "`resume`"
             is_mixed = bool(_find_mixing_jobs(self._recipe, given.paths, self._url, before))
             edited = _with_content(self._recipe, key, digest, self._first)
@@ -372,8 +374,7 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
             f"files have changed, so {work} would start again",
             where=", ".join([*files, *code]),
             expected="the files that the run has worked on",
-            fix=f"to keep its work and continue, {keep}; to start again, "
-            "give `tokenmill run` the flag --use-new-inputs",
+            fix=f"to keep its work and continue, {keep}; to start again, add {_NEW_OPTION}",
         )
 
 
@@ -534,7 +535,7 @@ def _refuse_mixed_work(
             where=", ".join(paths),
             expected=f"for {_KEEP_OPTION}, complete results of every job that reads it",
             got=f"new, changed, unfinished or released: {', '.join(jobs)}",
-            fix=f"put the earlier files back; for the present ones, `tokenmill run` without {_KEEP_OPTION}",
+            fix=f"put the earlier files back; for the present ones, give {_NEW_OPTION} instead",
         )
 
 
@@ -548,13 +549,13 @@ def _refuse_lost_work(
             continue
         has_checkpoints = bool(storage.list_names(folder.at("progress")))
         if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1 or before == _LARGE:
-            keep = f"tokenmill resume {shlex.quote(run_dir)} {_KEEP_OPTION}"
+            keep = f"add {_KEEP_OPTION}"
             if _find_mixing_jobs(recipe, paths, storage.absolute(run_dir), before):
                 keep = "put them back"
             raise InputChangedError(
                 f"inputs.{name} has changed since the job {job} read it",
                 where=", ".join(paths),
                 expected="the files that the run has worked on",
-                fix="for the present files, repeat the run's first command; to continue with the work on "
-                f"the earlier ones: {keep}",
+                fix=f"to start its jobs again on the present files, add {_NEW_OPTION}; "
+                f"to continue with the work on the earlier ones, {keep}",
             )
