@@ -319,12 +319,12 @@ def test_an_automatic_learning_rate_stays_with_another_batch_size():
     assert json.loads(metrics[-1])["learning_rate"] == rate
 
 
-def test_epochs_replace_the_steps_of_an_earlier_command():
+def test_epochs_without_an_effect_start_no_finished_training_again():
     start("sft", "--schedule constant --steps 2")
-    steps = compute("resume run --epochs 2")
-    assert steps[0] == 3
-    start("sft", "--schedule constant --steps 0 --epochs 2", run="whole")
-    assert steps[-1] == read_history("whole")["checkpoints"][-1]["step"]
+    with watching_steps() as steps:
+        assert "--epochs has no effect" in tokenmill("resume run --epochs 2")
+    assert steps == []
+    assert compute("resume run --epochs 2 --steps 3") == [3]
 
 
 def test_options_that_the_run_has_had_before_continue_its_newest_checkpoint():

@@ -43,20 +43,32 @@ def translate_resuming(
     ]
 
 
-def replace_earlier_steps(
-    outline: RecipeOutline, overrides: Sequence[Override], note: Callable[[str], object]
+def drop_unused_epochs(
+    after: RecipeOutline, overrides: Sequence[Override], note: Callable[[str], object]
 ) -> list[Override]:
-    """Return the overrides by which the epochs of a ``resume`` replace the steps of an earlier command.
+    """Return the overrides of ``resume`` without the epochs of the jobs whose steps decide their length.
 
-    Within one command the steps prevail, as in TRL. Here they would leave the new flag without an effect.
+    Such epochs would only change the identity of a finished training, which would then be computed again.
+    They cannot replace the steps either, since only the job can count the steps of an epoch.
+    ``after`` is the recipe with all overrides of the command.
     """
-    paths = [override.path for override in overrides]
-    replacing = []
-    for path in paths:
-        if path[:1] + path[2:] != ("jobs", "config", "num_epochs") or (*path[:-1], "num_steps") in paths:
-            continue
-        job = path[1]
-        if steps := read_mapping(outline.jobs[job], "config").get("num_steps"):
-            replacing.append(Override.from_value(f"jobs.{job}.config.num_steps", 0))
-            note(f"job {job}: --epochs replaces the earlier --steps {steps}")
-    return replacing
+    kept = []
+    for override in overrides:
+        if steps := _find_prevailing_steps(after, override.path):
+            note(
+                f"--epochs has no effect, since the job {override.path[1]} is set to {steps} steps; "
+                "to train longer, give the new total with --steps N"
+            )
+        else:
+            kept.append(override)
+    return kept
+
+
+def _find_prevailing_steps(outline: RecipeOutline, path: tuple[str, ...]) -> object:
+    """Return the steps of the job whose epochs a key sets; None for another key, or a job without steps."""
+    if path[2:] not in (("config", "num_epochs"), ("config", "num_passes")):
+        return None
+    config = read_mapping(outline.jobs.get(path[1], {}), "config")
+    if path[-1] == "num_passes":  # the epochs of continued pretraining, but another option in GRPO
+        config = read_mapping(config, "trainer")
+    return config.get("num_steps")

@@ -29,7 +29,7 @@ from tokenmill.recipes.flags.computed import (
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
 from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
-from tokenmill.recipes.flags.resuming import replace_earlier_steps, translate_resuming
+from tokenmill.recipes.flags.resuming import drop_unused_epochs, translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -114,8 +114,6 @@ def translate_flags(
             overrides += shorten_default_warmups(translator.preview([*overrides, *later]), note)
     translator.raise_errors(command)
     is_resume = "resume" in command[1:2]
-    if is_resume and "epochs" in others:
-        overrides += replace_earlier_steps(translator.outline, [*overrides, *later], note)
     if is_resume and resources:
         resized = translator.preview([*overrides, *later])
         for text in describe_resized_gangs(translator.outline, resized, nodes):
@@ -133,6 +131,8 @@ def translate_flags(
                 expected=f"a flag such as --time, and one of {', '.join(translator.outline.jobs)}",
                 fix="leave --job out; it chooses the jobs that flags apply to, and all jobs run in any case",
             )
+    if is_resume and "epochs" in others:
+        return drop_unused_epochs(translator.preview([*overrides, *later]), overrides, note)
     return overrides
 
 
