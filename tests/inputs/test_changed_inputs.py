@@ -228,6 +228,12 @@ def test_resume_uses_new_inputs_with_the_options_that_the_run_has_now(name):
     assert list_attempts() == attempts
 
 
+def test_resume_says_that_it_keeps_the_work_of_earlier_code():
+    start("run filter.yaml")
+    edit("code/edited_code.py")
+    assert "does not apply to edited code" in invoke("resume run --use-new-inputs")
+
+
 @pytest.mark.slow
 def test_resume_starts_a_training_on_new_tokens_again_only_when_asked():
     tokens = Path("a.tokens").absolute()

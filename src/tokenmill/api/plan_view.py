@@ -138,7 +138,7 @@ def load_for_plan(
     try:
         refuse_costly_restart(loaded, run_dir)
     except InputChangedError as error:
-        view.warn(f"`run` will stop: {error.what}; {error.fix}")
+        view.warn(f"`run` will stop: {error.what}. With `run`: {error.fix}")
     notes = []
     if not (output.quiet or output.json):
         notes = recipes.replaced_mappings(recipe, full)

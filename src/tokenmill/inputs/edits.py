@@ -160,6 +160,10 @@ class _Comparison:
             self._follow_input(key, digest)
         if self._modules and not (self._options.keeps_old or self._options.is_resume or self._is_requeued):
             self._follow_code(self._modules)
+        if self._modules and self._options.is_resume and self._options.uses_new:
+            _, changes = follow_code(self._recipe, self._url, self._modules)
+            if changes:
+                self._warn(f"with `resume`, {_NEW_OPTION} does not apply to edited code; use `tokenmill run`")
         contents = InputContents(
             first=self._first,
             earlier=self._replaced or self._earlier,
