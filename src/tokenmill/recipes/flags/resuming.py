@@ -64,11 +64,12 @@ def drop_unused_epochs(
     return kept
 
 
-def _find_prevailing_steps(outline: RecipeOutline, path: tuple[str, ...]) -> object:
-    """Return the steps of the job whose epochs a key sets; None for another key, or a job without steps."""
+def _find_prevailing_steps(outline: RecipeOutline, path: tuple[str, ...]) -> int:
+    """Return the steps of the job whose epochs a key sets; 0 for another key, or a job without steps."""
     if path[2:] not in (("config", "num_epochs"), ("config", "num_passes")):
-        return None
+        return 0
     config = read_mapping(outline.jobs.get(path[1], {}), "config")
     if path[-1] == "num_passes":  # the epochs of continued pretraining, but another option in GRPO
         config = read_mapping(config, "trainer")
-    return config.get("num_steps")
+    steps = config.get("num_steps")
+    return steps if isinstance(steps, int) else 0  # a reference such as ${...} may stand for 0
