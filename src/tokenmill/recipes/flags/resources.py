@@ -86,6 +86,18 @@ def translate_resources(
     return overrides
 
 
+def refuse_unchanged_jobs(outline: RecipeOutline, job_flag: TypedFlag, overrides: Sequence[Override]) -> None:
+    """Raise ConfigError if ``--job`` names a job that none of the command's flags changes."""
+    for job in job_flag.read_items():
+        if not any(override.path[:2] == ("jobs", job) for override in overrides):
+            raise ConfigError(
+                f"no flag changes the job {job}",
+                where=str(job_flag),
+                expected=f"a flag such as --time, and one of {', '.join(outline.jobs)}",
+                fix="leave --job out; it chooses the jobs that flags apply to, and all jobs run in any case",
+            )
+
+
 def describe_resized_gangs(before: RecipeOutline, after: RecipeOutline, nodes: NodeFacts) -> list[str]:
     """Say what becomes of the memory and the nodes of each gang that gets another number of tasks."""
     notes = []

@@ -28,7 +28,12 @@ from tokenmill.recipes.flags.computed import (
 )
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
 from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
-from tokenmill.recipes.flags.resources import NodeFacts, describe_resized_gangs, translate_resources
+from tokenmill.recipes.flags.resources import (
+    NodeFacts,
+    describe_resized_gangs,
+    refuse_unchanged_jobs,
+    translate_resources,
+)
 from tokenmill.recipes.flags.resuming import drop_unused_epochs, translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
@@ -123,14 +128,8 @@ def translate_flags(
         if any(read_mapping(job, "config").get("format") == "openai" for job in changed):
             what = "the results of an OpenAI batch are always JSON lines"
             raise ConfigError(what, where="--output-format", fix="leave it out")
-    for job in jobs:
-        if not any(each.path[:2] == ("jobs", job) for each in overrides):
-            raise ConfigError(
-                f"no flag changes the job {job}",
-                where=str(job_flag),
-                expected=f"a flag such as --time, and one of {', '.join(translator.outline.jobs)}",
-                fix="leave --job out; it chooses the jobs that flags apply to, and all jobs run in any case",
-            )
+    if job_flag:
+        refuse_unchanged_jobs(translator.outline, job_flag, overrides)
     if is_resume and "epochs" in others:
         return drop_unused_epochs(translator.preview([*overrides, *later]), overrides, note)
     return overrides
