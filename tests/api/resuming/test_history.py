@@ -135,6 +135,17 @@ def test_a_terminal_is_asked_before_a_training_starts_again(answer, code, monkey
     assert steps == ([] if code else list(range(1, STEPS + 1)))
 
 
+def test_added_rows_are_named_as_the_reason_to_start_again():
+    start("sft", "--stop-at-step 2")
+    shutil.copy("rows.jsonl", "more.jsonl")
+    assert "its input examples has changed" in tokenmill("resume run --data rows.jsonl more.jsonl")
+
+
+def test_a_search_in_a_training_says_that_it_has_no_documents():
+    start("pretraining", "--stop-at-step 2")
+    assert "the run has no documents to search" in tokenmill("inspect run --search word", 1)
+
+
 def test_a_step_without_a_checkpoint_is_refused_with_those_that_exist():
     start("pretraining", KEEP_ALL)
     for line in ("resume run --from-step 5", "generate run@5 a"):

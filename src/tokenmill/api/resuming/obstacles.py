@@ -15,9 +15,6 @@ from tokenmill.training.option_effects import find_effect
 
 __all__: list[str] = []
 
-_MODEL_INPUTS = ("checkpoint", "tokenizer", "size")
-"""The inputs from which the model of a training follows."""
-
 
 def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep) -> str:
     """Return why a job cannot continue from a checkpoint of its training; empty if it can."""
@@ -53,7 +50,8 @@ def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep) -> str:
         names = [*mixture, *(name.partition("/")[0] for name in mixture), "documents"]
         data = [name for name in names if name in node.sources]
     edits = read_run(earlier.run_url)["recipe"].get("edits", {})
-    for name in (*_MODEL_INPUTS, *data):
+    # The tokenizer and the size often follow from the data, which is then the better reason to give.
+    for name in ("checkpoint", *data, "tokenizer", "size"):
         before = earlier.sources.get(name)
         now = node.sources.get(name)
         if now and edits.get(content_key(now.paths)) != recipe.edits.get(content_key(now.paths)):

@@ -74,10 +74,14 @@ class RunSearch:
         if job and not self._groups:
             self._add_documents(*jobs.popitem())
         if not self._groups:
+            names = [name for name, folder in jobs.items() if document_files(folder)]
+            if not names:
+                fix = "name a run that has written documents, such as one of web, documents or dedup"
+                raise ConfigError("the run has no documents to search", where=run_url, fix=fix)
             raise ConfigError(
                 "no job of the run has made a search index",
                 where=run_url,
-                expected=f"a job: {', '.join(name for name, one in jobs.items() if document_files(one))}",
+                expected=f"a job: {', '.join(names)}",
                 fix="name one of these after the run: an index of its documents is made at once",
             )
 
