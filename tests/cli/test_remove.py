@@ -317,7 +317,7 @@ def test_the_survivor_of_a_removed_duplicate_stays_and_what_cannot_be_edited_is_
 
 def test_added_files_in_formats_that_are_not_searched_are_named(run):
     added = [f"jobs/{folders_of(str(run))['clean'].folder_name}/notes.rst", "mine/notes", "rows.xlsx"]
-    for path in [*added, "output_files/0.path", "api_key"]:
+    for path in [*added, "output_files/0.path", "api_key", ".DS_Store", "mine/Thumbs.db"]:
         (run / path).parent.mkdir(exist_ok=True)
         (run / path).write_text(SECRET)
     assert [file["path"] for file in remove(run, "--text", SECRET)["left"]] == added

@@ -62,6 +62,8 @@ _RUN_STATE = (
     r"|\.shared-with-group|api_key"
 )
 """Paths outside the jobs at which a file of an unknown format is tokenmill's own."""
+_FOLDER_SETTINGS = (".DS_Store", "Thumbs.db", "desktop.ini")
+"""Files that macOS and Windows write into a folder that a user looks at. They hold no text of documents."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,6 +98,8 @@ class RunFile:
     def is_unsearched_extra(self) -> bool:
         """Whether its format is not searched, and it is neither an output nor the state of the run."""
         if self.kind != "other" or self.port or not self.num_bytes:
+            return False
+        if self.path.rpartition("/")[2] in _FOLDER_SETTINGS:
             return False
         place = parse_job_path(self.path)
         if place is None or place.run_url:
