@@ -3,6 +3,7 @@
 import gzip
 import hashlib
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -108,6 +109,25 @@ def test_a_repetition_has_the_changes_of_its_original_and_a_stored_one_keeps_its
         Change.MORE_CRAWLERS_IN_TAGS,
         Change.NESTED_NAMES,
     }
+
+
+@pytest.mark.not_quick
+def test_a_repetition_keeps_the_changes_of_an_original_that_is_deleted(monkeypatch):
+    write_recipe(["nested"])
+    with monkeypatch.context() as released:
+        released.setattr(ledger, "_REVISION", 5)
+        run_command("run", "recipe.yaml", "--run-dir", "first", *LOCALLY)
+    changes, checksums = list_changes("first"), hash_documents("first")
+    run_command("repeat", "first", "--run-dir", "again", *LOCALLY)
+    shutil.rmtree("first")
+
+    [file] = Path("again/latest/nested/documents").glob("*.jsonl*")
+    file.resolve().unlink()
+    run_command("verify", "again", "--repair")
+    run_command("resume", "again", *LOCALLY)
+    assert hash_documents("again") == checksums
+    run_command("repeat", "again", "--run-dir", "third", *LOCALLY)
+    assert list_changes("third") == changes
 
 
 @pytest.mark.slow  # each release compiles its own kernels

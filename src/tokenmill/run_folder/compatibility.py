@@ -13,9 +13,11 @@ The layout of a job's folder is no part of either. It has ``ledger.FORMAT``, and
 import enum
 import weakref
 
+from tokenmill import storage
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
-from tokenmill.run_folder.reading import folders_of, list_originals
+from tokenmill.run_folder.reading import find_original, folders_of, list_originals
 
 __all__: list[str] = []
 
@@ -114,6 +116,9 @@ _ONCE_NOT_REPEATED = (
 )
 """Before ``EXACT_REPETITIONS``, a repetition had these by its own revision. A stored one still does."""
 
+_REPEATED_REVISIONS = "repeated_revisions.json"
+"""In the folder of a repetition: for each job, the revision of the job that it repeats, and so on."""
+
 _revisions: weakref.WeakKeyDictionary[JobFolder, list[int]] = weakref.WeakKeyDictionary()
 
 
@@ -140,14 +145,30 @@ def has_change(subject: Task | JobFolder | int | None, change: Change) -> bool:
     return revision >= since.revision
 
 
+def record_repeated_revisions(original_url: str, new_url: str) -> None:
+    """Store the revisions of a run's jobs in its repetition, since the user may change or delete the run."""
+    revisions = {name: _read_revisions(folder) for name, folder in folders_of(original_url).items()}
+    storage.publish_once(storage.join(new_url, _REPEATED_REVISIONS), storage.dump_json(revisions))
+
+
 def _read_revisions(folder: JobFolder) -> list[int]:
     """Return the revision of a job, of the job that it repeats, and so on. A worker reads them only once."""
     if folder not in _revisions:
-        revisions = [folder.revision]
-        for run_url in list_originals(folder.run_url):
-            original = folders_of(run_url).get(folder.job.name)
-            if original is None:
-                break
-            revisions.append(original.revision)
-        _revisions[folder] = revisions
+        _revisions[folder] = [folder.revision, *_read_original_revisions(folder)]
     return _revisions[folder]
+
+
+def _read_original_revisions(folder: JobFolder) -> list[int]:
+    if not folder.run_url or not is_run(folder.run_url) or not find_original(folder.run_url):
+        return []
+    url = storage.join(folder.run_url, _REPEATED_REVISIONS)
+    if storage.exists(url):
+        return list(storage.read_json(url).get(folder.job.name, ()))
+    # A repetition by an earlier release has no such file.
+    revisions = []
+    for run_url in list_originals(folder.run_url):
+        original = folders_of(run_url).get(folder.job.name)
+        if original is None:
+            break
+        revisions.append(original.revision)
+    return revisions
