@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from tools.lib.program import Row, new_row
+from tools.lib.program import Row, new_row, timed_row
 from torch import Tensor
 
 from tokenmill.models.presets import preset
@@ -145,7 +145,7 @@ def best(rows: list[Row]) -> Row | None:
     speeds = [row["value"] for row in rows if row["unit"] == "tokens/s"]
     if not speeds:
         return None
-    row = new_row("Llama 1.24B, the faster way", max(speeds), "tokens/s", at_least=MIN_TOKENS_PER_SECOND)
+    row = timed_row("Llama 1.24B, the faster way", max(speeds), "tokens/s", at_least=MIN_TOKENS_PER_SECOND)
     return row | {"aim": STRETCH_TOKENS_PER_SECOND, "aim_reached": max(speeds) >= STRETCH_TOKENS_PER_SECOND}
 
 

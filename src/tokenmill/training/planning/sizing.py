@@ -4,7 +4,7 @@
     tokens ──run──▶ size/size.json ──sized──▶ the options that a training's config does not name
 
 The machine is measured once and the result stored, so later jobs depend on the file, not on the machine.
-The rules are in ``scaling/rules.py``.
+The rules are in ``scaling_rules.py``.
 """
 
 import contextlib
