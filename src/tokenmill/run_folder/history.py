@@ -17,6 +17,7 @@ history's own folders are those with the same job name and run folder as its las
 Every command finds checkpoints through ``TrainingHistory``.
 """
 
+import contextlib
 import itertools
 import math
 from collections.abc import Iterable, Mapping
@@ -35,6 +36,7 @@ from tokenmill.checkpoint.index import (
     step_folder,
 )
 from tokenmill.config.differences import find_differences
+from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.holds import BEFORE_DECAY, read_holds
@@ -182,7 +184,7 @@ class TrainingHistory:
         own = [segment for segment in self.segments if self.is_own(segment.folder)]
         changes = []
         for earlier, later in itertools.pairwise(own):
-            differences = compare_options(earlier.folder.job, later.folder.job)
+            differences = compare_used_options(earlier.folder, later.folder.job)
             differences |= compare_inputs(earlier.folder.sources, later.folder.sources)
             for key, (old, new) in differences.items():
                 changes.append(OptionChange(step=later.start.step, key=key, old=old, new=new))
@@ -299,6 +301,35 @@ def compare_options(earlier: Job, later: Job) -> dict[str, tuple[Any, Any]]:
     """Return the two values of each option in which two jobs differ, the number of ranks included."""
     differences = find_differences(earlier.config, later.config, missing=NOT_SET)
     return differences | find_differences(earlier.resources.tasks, later.resources.tasks, "resources.tasks")
+
+
+def compare_used_options(earlier: JobFolder, later: Job) -> dict[str, tuple[Any, Any]]:
+    """Return ``compare_options`` as users should see it, with the numbers that the earlier training used.
+
+    A pretraining may choose an option that the user has left open, such as its learning rate. Its job then
+    still has the default, and only its checkpoints have the chosen value.
+    """
+    differences = compare_options(earlier.job, later)
+    kind = earlier.job.kind
+    if not differences or kind.role != "pretraining":
+        return differences
+    prefix = f"{kind.config_at}." if kind.config_at else ""
+    used = _read_used_options(earlier)
+    for key, (old, new) in differences.items():
+        value: Any = used if key.startswith(prefix) else None
+        for name in key.removeprefix(prefix).split("."):
+            value = value.get(name) if isinstance(value, Mapping) else None
+        if isinstance(old, int | float) and isinstance(value, int | float):
+            differences[key] = (value, new)
+    return differences
+
+
+def _read_used_options(folder: JobFolder) -> Mapping[str, Any]:
+    """Return the options in a folder's newest checkpoint that can be read; none if it has no such one."""
+    for saved in reversed(_list_resumable(folder, keep_every=0)):
+        with contextlib.suppress(TokenmillError):  # `verify` reports a damaged checkpoint
+            return dict(saved.read_state().extra.get("config", {}))
+    return {}
 
 
 def compare_inputs(earlier: Mapping[str, Source], later: Mapping[str, Source]) -> dict[str, tuple[Any, Any]]:

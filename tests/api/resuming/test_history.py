@@ -354,3 +354,19 @@ def test_the_step_before_the_decay_follows_a_change_of_the_batch_size():
     printed = tokenmill("resume run --steps 40 --dry-run")
     assert f"--from-step {kept} --steps 40" in printed
     assert "fix: tokenmill resume run --from-step 4" in tokenmill("resume run@4", 1)
+
+
+def test_a_change_names_the_rate_that_the_training_had_chosen(caplog):
+    inputs = {"tokens": "a", "heldout": "b", "checkpoint": "model"}
+    trainer = {"seq_len": 16, "batch_size": 2, "heldout_sequences": 1, "checkpoint_every_steps": 2}
+    train = {"entry": "tokenmill.training.continued.run", "layout": "gang", "inputs": inputs}
+    recipe = {"name": "more", "inputs": {"a": "a.tokens", "b": "b.tokens", "model": "model"}}
+    jobs = {"train": train | {"config": {"trainer": trainer}}}
+    Path("more.yaml").write_text(json.dumps(recipe | {"jobs": jobs}))
+    tokenmill("run more.yaml --run-dir run --steps 4 --stop-at-step 2")
+    chosen = open_last_state("run").state.extra["config"]["schedule"]["peak_learning_rate"]
+    assert chosen != 0.001  # the default, which stands in the job's config
+    assert f"peak_learning_rate was {chosen}, is 3e-05" in tokenmill("resume run --lr 3e-5")
+    assert [change["old"] for change in read_history()["changes"]] == [chosen]
+    tokenmill("repeat run --dry-run")
+    assert f"peak_learning_rate was {chosen})" in caplog.text

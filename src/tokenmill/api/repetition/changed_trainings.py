@@ -4,7 +4,7 @@ import itertools
 
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.files.paths import parse_job_path
-from tokenmill.run_folder.history import TrainingHistory, compare_options
+from tokenmill.run_folder.history import TrainingHistory, compare_used_options
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, skip_if_damaged
@@ -39,6 +39,6 @@ def _list_changes(last: JobFolder) -> list[str]:
 
 def _describe_options(earlier: JobFolder, later: JobFolder) -> str:
     redactor = build_redactor(earlier.job.config, {}, ())  # the run no longer declares a replaced secret
-    differences = compare_options(earlier.job, later.job)
+    differences = compare_used_options(earlier, later.job)
     values = [redactor.text(f"{key} was {old}") for key, (old, _) in differences.items()]
     return describe_changes(values) or "it had its last options"

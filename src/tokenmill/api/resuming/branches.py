@@ -24,7 +24,13 @@ from tokenmill.executors.control.trust import is_at_terminal
 from tokenmill.inputs.checkpoint_names import find_step
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
-from tokenmill.run_folder.history import SavedStep, TrainingHistory, compare_inputs, compare_options
+from tokenmill.run_folder.history import (
+    SavedStep,
+    TrainingHistory,
+    compare_inputs,
+    compare_options,
+    compare_used_options,
+)
 from tokenmill.run_folder.holds import hold_for_command
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
@@ -291,7 +297,7 @@ class _Brancher:
         return replace(self._recipe, jobs=tuple(map(with_branch, self._recipe.jobs)))
 
     def _print_changes(self, saved: SavedStep) -> None:
-        changes = compare_options(saved.folder.job, self._node.job)
+        changes = compare_used_options(saved.folder, self._node.job)
         inputs = compare_inputs(saved.folder.sources, self._node.sources)
         end = f". From step {saved.step + 1:,} on:" if changes or inputs else ", with the same options"
         _print(f"job {self._name}: it continues from the checkpoint of step {saved.step:,}{end}")
