@@ -166,7 +166,7 @@ def test_a_last_shard_says_itself_how_long_it_takes(watcher, folder, capsys):
         running(folder, shard, shard - 18)
     reported = {"shard": 19, "text": "step 20 of 400, loss 7.100", "left_seconds": 380.0}
     storage.write_atomic(folder.at("now.json"), storage.dump_json(reported))
-    assert watcher.poll()[0].left_seconds == pytest.approx(10.0)  # 19 alone does not represent both
+    assert watcher.poll()[0].left_seconds == 380.0  # the job cannot end before this shard
     done(folder, 18)
     [view] = watcher.poll()
     assert (view.left_seconds, watch.plain(view)["left_seconds"]) == (380.0, 380.0)

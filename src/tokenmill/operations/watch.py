@@ -202,8 +202,11 @@ class _JobWatch:
         counters, rates = self._counters(status, rate)
         is_active = bool(status.running or alive)
         left_seconds = _left_seconds(left, max(status.running, alive), usage, rate) if is_active else None
-        if status.left_seconds is not None and (left == 1 or left_seconds is None):
-            left_seconds = _left_by_own_estimate(status, status.left_seconds, left)
+        if status.left_seconds is not None:
+            if left == 1 or left_seconds is None:
+                left_seconds = _left_by_own_estimate(status, status.left_seconds, left)
+            else:  # the running shard may be far larger than the finished ones
+                left_seconds = max(left_seconds, status.left_seconds)
         return JobView(
             status=status,
             usage=usage,
