@@ -99,6 +99,7 @@ def project(tmp_path, monkeypatch):
 SAME = {
     "own-model --steps 8": "train.num_steps=8 warmup_steps=4",
     "own-model --steps 8 --warmup-steps 1": "train.num_steps=8 warmup_steps=1",
+    "continue-pretraining --steps 6": "train.num_steps=6 warmup_steps=1",
     "own-model --steps 10": "train.num_steps=10",
     "dedup --output-format parquet": "jobs.dedup.config.writer.format=parquet",
     "dedup --ngram 13": "ngram_words=13",

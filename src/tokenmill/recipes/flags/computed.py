@@ -108,20 +108,27 @@ def compute_flags(
 
 
 def shorten_default_warmups(outline: RecipeOutline, note: Callable[[str], object]) -> list[Override]:
-    """Return the warm-ups of the sized pretrainings that set none, and are too short for the default one."""
+    """Return the warm-ups of the pretrainings that choose their own, and are too short for the default."""
     from tokenmill.training.schedules.lr import ScheduleConfig  # deferred: other flags start without it
 
     overrides = []
     for job in outline.select_jobs("pretraining"):
-        if "size" not in read_mapping(outline.jobs[job], "inputs"):
-            continue
         config = read_mapping(outline.jobs[job], "config")
-        steps = config.get("num_steps")
-        schedule = config.get("schedule", {})
+        is_continued = outline.jobs[job].get("entry") == "tokenmill.training.continued.run"
+        if not is_continued and "size" not in read_mapping(outline.jobs[job], "inputs"):
+            continue
+        options = read_mapping(config, "trainer") if is_continued else config
+        steps = options.get("num_steps")
+        schedule = options.get("schedule", {})
         is_open = isinstance(schedule, Mapping) and "warmup_steps" not in schedule
         if is_open and isinstance(steps, int) and 0 < steps < ScheduleConfig.warmup_steps:
-            overrides.append(Override.from_value(f"jobs.{job}.config.schedule.warmup_steps", steps // 2))
-            note(f"--steps {steps} shortens the warm-up of {job} to --warmup-steps {steps // 2}")
+            warmup = steps // 2
+            if is_continued:  # its default share of so few steps is one step
+                share = config.get("warmup_share")
+                warmup = min(warmup, math.ceil(share * steps) if isinstance(share, int | float) else 1)
+            key = f"jobs.{job}.{outline.kinds[job].options_key}.schedule.warmup_steps"
+            overrides.append(Override.from_value(key, warmup))
+            note(f"--steps {steps} shortens the warm-up of {job} to --warmup-steps {warmup}")
     return overrides
 
 
