@@ -126,8 +126,26 @@ def test_a_repetition_keeps_the_changes_of_an_original_that_is_deleted(monkeypat
     run_command("verify", "again", "--repair")
     run_command("resume", "again", *LOCALLY)
     assert hash_documents("again") == checksums
+    shutil.rmtree(folders_of("again")["nested"].url)
     run_command("repeat", "again", "--run-dir", "third", *LOCALLY)
     assert list_changes("third") == changes
+
+
+@pytest.mark.not_quick
+def test_a_second_repeat_follows_the_changed_original_and_leaves_begun_jobs_alone(monkeypatch):
+    write_recipe(["nested"])
+    with monkeypatch.context() as released:
+        released.setattr(ledger, "_REVISION", 5)
+        run_command("run", "recipe.yaml", "--run-dir", "first", *LOCALLY)
+    run_command("repeat", "first", "--run-dir", "again", *LOCALLY)
+    begun_url = folders_of("again")["nested"].url
+
+    shutil.copy("rows.jsonl", "other.jsonl")
+    run_command("run", "recipe.yaml", "--run-dir", "first", "--data", "other.jsonl", *LOCALLY)
+    run_command("repeat", "first", "--run-dir", "again", *LOCALLY)
+    assert hash_documents("again") == hash_documents("first")
+    assert list_changes("again") == set(OF_JOBS)
+    assert not has_change(ledger.JobFolder(begun_url), Change.NESTED_NAMES)
 
 
 @pytest.mark.slow  # each release compiles its own kernels

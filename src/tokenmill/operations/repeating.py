@@ -135,7 +135,7 @@ def refuse_used_folder(run_url: str, new_url: str) -> None:
 
 
 def begin_repetition(run_url: str, new_url: str) -> None:
-    """Give a new folder its record, the revisions of the run's jobs, and the versions of its remote inputs."""
+    """Give a new folder its record, and the run's revisions of jobs and versions of remote inputs."""
     choices = read_record(run_url).choices
     record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
     storage.share_with_group(new_url)

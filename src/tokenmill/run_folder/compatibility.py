@@ -14,10 +14,10 @@ import enum
 import weakref
 
 from tokenmill import storage
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_run, name_job
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
-from tokenmill.run_folder.reading import find_original, folders_of, list_originals
+from tokenmill.run_folder.reading import find_original, folders_of, list_job_folders, list_originals
 
 __all__: list[str] = []
 
@@ -117,7 +117,10 @@ _ONCE_NOT_REPEATED = (
 """Before ``EXACT_REPETITIONS``, a repetition had these by its own revision. A stored one still does."""
 
 _REPEATED_REVISIONS = "repeated_revisions.json"
-"""In the folder of a repetition: for each job, the revision of the job that it repeats, and so on."""
+"""In the folder of a repetition: for each job, the revision of the job that it repeats, and so on.
+
+A key is the name of a job folder that existed before the last ``repeat``, or else the name of a job.
+"""
 
 _revisions: weakref.WeakKeyDictionary[JobFolder, list[int]] = weakref.WeakKeyDictionary()
 
@@ -148,7 +151,9 @@ def has_change(subject: Task | JobFolder | int | None, change: Change) -> bool:
 def record_repeated_revisions(original_url: str, new_url: str) -> None:
     """Store the revisions of a run's jobs in its repetition, since the user may change or delete the run."""
     revisions = {name: _read_revisions(folder) for name, folder in folders_of(original_url).items()}
-    storage.publish_once(storage.join(new_url, _REPEATED_REVISIONS), storage.dump_json(revisions))
+    for begun in list_job_folders(new_url):  # an earlier repeat has made them, of what the run was then
+        revisions[begun.folder_name] = _read_original_revisions(begun)
+    storage.write_atomic(storage.join(new_url, _REPEATED_REVISIONS), storage.dump_json(revisions))
 
 
 def _read_revisions(folder: JobFolder) -> list[int]:
@@ -162,12 +167,14 @@ def _read_original_revisions(folder: JobFolder) -> list[int]:
     if not folder.run_url or not is_run(folder.run_url) or not find_original(folder.run_url):
         return []
     url = storage.join(folder.run_url, _REPEATED_REVISIONS)
+    name = name_job(folder.folder_name)
     if storage.exists(url):
-        return list(storage.read_json(url).get(folder.job.name, ()))
+        stored = storage.read_json(url)
+        return list(stored.get(folder.folder_name, stored.get(name, ())))
     # A repetition by an earlier release has no such file.
     revisions = []
     for run_url in list_originals(folder.run_url):
-        original = folders_of(run_url).get(folder.job.name)
+        original = folders_of(run_url).get(name)
         if original is None:
             break
         revisions.append(original.revision)
