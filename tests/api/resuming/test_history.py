@@ -370,3 +370,5 @@ def test_a_change_names_the_rate_that_the_training_had_chosen(caplog):
     assert [change["old"] for change in read_history()["changes"]] == [chosen]
     tokenmill("repeat run --dry-run")
     assert f"peak_learning_rate was {chosen})" in caplog.text
+    printed = tokenmill("resume run --steps 40 --set train.warmup_share=0.25 --dry-run")
+    assert "has no effect, since the warm-up is set" in printed + caplog.text
