@@ -344,6 +344,10 @@ def test_a_lengthened_training_is_named_and_its_repetition_finds_the_tokenizer(c
     mill("export copy-repeat renamed")
     assert Path("renamed/tokenizer.json").read_bytes() == Path("exported/tokenizer.json").read_bytes()
     os.renames("moved", "far/moved")
+    mill("export copy-repeat alone")
+    assert Path("alone/tokenizer.json").read_bytes() == Path("exported/tokenizer.json").read_bytes()
+    for path in Path("copy-repeat").glob("jobs/train-*/progress/step-*/tokenizer.json"):
+        path.unlink()  # as in the checkpoints of earlier releases
     assert "--tokenizer FOLDER" in mill("export copy-repeat other", 1).output
     mill("export copy-repeat other --tokenizer far/moved")
     assert read_files("other")[Path("other/tokenizer.json")] == Path("exported/tokenizer.json").read_bytes()

@@ -205,6 +205,10 @@ def test_a_model_has_the_tokenizer_of_its_tokens(is_file):
     assert Path("out/tokenizer.json").exists()
     mill("evaluate runs/m --tasks items.jsonl --run-dir runs/scores --executor local")
     shutil.rmtree("runs/q")
+    mill("export runs/m alone")
+    assert Path("alone/tokenizer.json").read_bytes() == Path("out/tokenizer.json").read_bytes()
+    for path in Path("runs/m").glob("jobs/train-*/progress/step-*/tokenizer.json"):
+        path.unlink()  # as in the checkpoints of earlier releases
     assert "--tokenizer RUN:tokenizer.tokenizer" in mill("export runs/m other", code=1).stderr
     mill("export runs/m other --tokenizer runs/a:tokenizer.tokenizer")
 
