@@ -434,6 +434,27 @@ def test_two_ranks_stop_together_before_a_long_verdict(layout, labelled, tmp_pat
     torch.testing.assert_close(result.tensors(), wanted.tensors(), rtol=0, atol=0)
 
 
+@pytest.mark.not_quick
+def test_a_policy_that_is_killed_after_its_last_step_gets_the_same_verdict(learned, tmp_path):
+    inputs, _ = learned
+    rows = [{"prompt": f"{n} {'xz'[n % 2] * 4}", "answer": "ab"[n % 2]} for n in range(40)]
+    options = {"kind": "prompts", "chat_template": "plain", "heldout_share": 0.5}
+    inputs = inputs | run_job(
+        "prepare", options, tmp_path / "e", rows=write_rows(tmp_path / "r.jsonl", rows), **inputs
+    )
+    module, _, config = METHODS["grpo"]
+    config = config | {"rewards": [{"kind": "checker", "checker": "exact"}], "temperature": 1.5}
+    config |= {"num_steps": 2, "batch_size": 8, "check_general_ability": False}
+    with mock.patch.object(Assessor, "conclude", side_effect=SystemExit), pytest.raises(SystemExit):
+        run_job(module, config, tmp_path / "killed", **inputs)
+    whole, resumed = (
+        tensor_files.open_pieces(run_job(module, config, tmp_path / name, **inputs)["checkpoint"])
+        for name in ("whole", "killed")
+    )
+    assert resumed.state.extra["tuning"]["verdict"] == whole.state.extra["tuning"]["verdict"]
+    torch.testing.assert_close(resumed.tensors(), whole.tensors(), rtol=0, atol=0)
+
+
 @pytest.mark.slow
 def test_two_ranks_give_the_same_verdict_on_a_checker(learned, tmp_path):
     inputs, _ = learned

@@ -223,9 +223,11 @@ class OnPolicy:
 
         @cache
         def read_samples() -> list[RewardSample]:
-            prompts = self._heldout.spread(self._config.heldout_examples)
-            # The seed is the same at every step, so an earlier step's weights repeat its answers.
-            examples = self._answered if is_latest else self._answer_heldout(prompts)
+            examples = self._answered
+            # An attempt that resumes after the last step has answered nothing. The seed is the same at every
+            # step, so the weights of a step repeat its answers.
+            if not is_latest or not examples:
+                examples = self._answer_heldout(self._heldout.spread(self._config.heldout_examples))
             return samples_of(examples, self._session.tokenizer)
 
         return find_task_terms(self._config, self._session, self._rewards, scores, read_samples)
