@@ -220,6 +220,8 @@ class OnPolicy:
         """As ``Rewarded.check_terms``."""
         if self._distills or len(set(scores.questions)) < MIN_QUESTIONS:
             return {}
+        if not self.subject.can_measure:  # the scores are of an earlier attempt, in another layout
+            return {}
 
         @cache
         def read_samples() -> list[RewardSample]:
