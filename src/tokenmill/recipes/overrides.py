@@ -152,8 +152,11 @@ def describe_unused_values(values: yaml_values.Values, overrides: Sequence[Overr
             notes.append(f"{override.key} has no effect, since num_steps is {steps}; --steps 0 counts epochs")
         elif name == "warmup_share" and written.get((*parent, "num_warmup_steps")) is not None:
             notes.append(f"{override.key} has no effect, since --warmup-steps is given")
-        elif name == "warmup_share" and (*parent, "trainer", "schedule", "warmup_steps") in written:
-            notes.append(f"{override.key} has no effect, since the warm-up is set; give --warmup-steps N")
+        elif name == "warmup_share":
+            warmup = (*parent, "trainer", "schedule", "warmup_steps")
+            # A warm-up of this command may have been computed from the share.
+            if warmup in written and all(each.path != warmup for each in overrides):
+                notes.append(f"{override.key} has no effect, since the warm-up is set; give --warmup-steps N")
     return notes
 
 
