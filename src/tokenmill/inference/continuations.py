@@ -43,7 +43,8 @@ def write(config: GenerateConfig, task: Task) -> None:
     task.log.info("%d prompts, %d continuations each", len(prompts), config.num_samples)
     with threads(config.engine.num_threads):
         limits = StoppingCriteria(
-            max_new_tokens=config.max_new_tokens,
+            # A recipe's default may exceed the context that its user has chosen; the warning above says so.
+            max_new_tokens=min(config.max_new_tokens, engine.seq_len - 1),
             stop_ids=tokenizer.special.stop_ids,
             is_over=stop_condition(tokenizer, config.stops),
         )
