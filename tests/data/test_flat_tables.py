@@ -382,6 +382,16 @@ def test_a_formula_after_a_semicolon_is_quoted():
     assert Path("a.csv").read_text().split()[1] == '"x;=1+1;"'
 
 
+def test_export_of_a_data_run_offers_the_command_that_writes_its_documents():
+    rows = [{"text": "one two"}, {"text": "three four"}]
+    save(rows, "in.jsonl")
+    invoke("run dedup --data in.jsonl --run-dir a")
+    offer = "resume a --output FILE.jsonl"
+    assert f"tokenmill {offer}" in invoke("export a out.jsonl", code=1)
+    invoke(offer)
+    assert [row["text"] for row in load("FILE.jsonl")] == [row["text"] for row in rows]
+
+
 def test_resume_names_the_file_of_an_interrupted_run_and_writes_it_when_asked(monkeypatch):
     def interrupt(*args):
         raise KeyboardInterrupt

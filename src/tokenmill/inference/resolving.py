@@ -303,8 +303,10 @@ def _find_newest(last: ResolvedModel, trainings: Sequence[JobFolder], port: str)
 
 
 def _refuse_missing(run: str, port: str, place: str, job: str) -> None:
-    from tokenmill.inference.unfinished_runs import refuse_unfinished_training
+    from tokenmill.inference.unfinished_runs import refuse_data_run, refuse_unfinished_training
 
+    if port in ("checkpoint", "adapter") and not job:
+        refuse_data_run(run, place)
     if port == "checkpoint":
         refuse_unfinished_training(run, place, job)
     if port == "adapter" and not job:

@@ -1,4 +1,4 @@
-"""The errors for a run that is named as a model, while its training has no checkpoint that can be one."""
+"""The errors for a run that is named as a model, while it has no checkpoint that can be one."""
 
 import shlex
 
@@ -7,6 +7,7 @@ from tokenmill.backends.queues import queue_of
 from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
+from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
@@ -74,6 +75,23 @@ def refuse_untrained(run: str, place: str, last_job: str, training: JobFolder) -
             got="only the untrained model",
             fix=_name_next_command(run, training),
         )
+
+
+def refuse_data_run(run: str, place: str) -> None:
+    """Raise InputError if a run only prepares data, so that waiting for a model would be in vain."""
+    folders = list(folders_of(run).values())
+    if not folders or not all(map(_prepares_data, folders)):
+        return
+    fix = "name a run that trains one, a model's folder, or OWNER/NAME on the Hub"
+    if "writer" in folders[-1].job.config:
+        fix += f"; for this run's documents: tokenmill resume {shlex.quote(run)} --output FILE.jsonl"
+    raise InputError("the run prepares data, and has no language model", where=place, fix=fix)
+
+
+def _prepares_data(folder: JobFolder) -> bool:
+    if not is_job(folder.url):
+        return False
+    return folder.job.kind.is_built_in and folder.job.kind.stage in ("data", "tokens")
 
 
 def _name_next_command(run: str, folder: JobFolder) -> str:
