@@ -486,12 +486,27 @@ class _Translator:
             f"the recipe {recipe} has no option {shown}",
             where=shown,  # without the value, which may be a secret
             expected="" if fix else ", ".join([*usual, "or a resource such as gpus, mem and time"]),
-            fix=fix or self._point_to_keys(name),
+            fix=fix or self._point_to_similar(name),
             tag="unknown_flag",
         )
 
-    def _point_to_keys(self, name: str) -> str:
-        """Return the keys that share most words with an unknown flag, and the commands that list all."""
+    def _point_to_similar(self, name: str) -> str:
+        """Return the options that resemble an unknown flag, and the commands that list all."""
+        job = next(iter(self.outline.select_jobs("training") or self.outline.jobs), "JOB")
+        recipe = shlex.quote(self.recipe or str(self.outline.values.mapping.get("name")))
+        listings = (
+            f"`tokenmill run {recipe} --help` lists the usual options, and "
+            f"`tokenmill fields {recipe} {job}` all of that job"
+        )
+        words = set(name.split("-"))
+        longer_flags = [flag for flag in list_flags(self.outline) if words < set(flag[2:].split("-"))]
+        similar = ", ".join(longer_flags or self._list_similar_keys(name))
+        if not similar:
+            return listings
+        return f"options with a similar name, which may mean something else: {similar}. {listings}"
+
+    def _list_similar_keys(self, name: str) -> list[str]:
+        """Return ``--set`` for each of the keys that share most words with an unknown flag."""
         words = set(name.split("-")) - {"max", "min", "num", "no", "use", "per"}
         shared = {
             path: len(words.intersection(path[-1].split("_")))
@@ -499,15 +514,7 @@ class _Translator:
             if path[2:3] == ("config",) and path[3:]
         }
         paths = sorted(filter(shared.get, shared), key=lambda path: (-shared[path], len(path)))[:3]
-        similar = ", ".join(f"--set {'.'.join(path)}=VALUE" for path in paths)
-        job = next(iter(self.outline.select_jobs("training") or self.outline.jobs), "JOB")
-        recipe = shlex.quote(self.recipe or str(self.outline.values.mapping.get("name")))
-        return (
-            f"keys with a similar name, which may mean something else: {similar}. " if similar else ""
-        ) + (
-            f"`tokenmill run {recipe} --help` lists the usual options, and "
-            f"`tokenmill fields {recipe} {job}` all of that job"
-        )
+        return [f"--set {'.'.join(path)}=VALUE" for path in paths]
 
 
 def _is_advised_against(name: str, path: yaml_values.Path) -> bool:

@@ -465,8 +465,9 @@ _HINTS = {
     "freeze freeze-layers freeze-embeddings trainable-layers": "a training's optimizer.rules freeze "
     "parameters; see 'how to freeze layers' in docs/reference/pretraining.md",
     "choices guided-choice": """the recipe batch takes --json-schema '{"enum": ["yes", "no"]}'""",
-    "pii mask-pii min-words max-words": "the blocks pii and gopher_quality mask personal data and limit the "
-    "words (docs/reference/blocks.md); add them to a copy: tokenmill recipes NAME --copy mine.yaml",
+    "pii mask-pii redact-pii remove-pii redact anonymize min-words max-words": "the blocks pii and "
+    "gopher_quality mask personal data and limit the words (docs/reference/blocks.md); add them to a copy: "
+    "tokenmill recipes NAME --copy mine.yaml",
 }
 """Like ``_ADVICE``, but only for a flag that is already refused, since a nested key may have such a name."""
 
