@@ -79,6 +79,7 @@ def test_errors_say_what_to_do(run_dir: str) -> None:
     code, reported = say(run_dir, "--search", "x")
     assert code == 1
     assert re.search(r"expected: a job: .*\bfilter\b", reported)
+    assert f"tokenmill inspect {run_dir} filter --search WORD" in reported
     assert "no such job" in say(run_dir, "filtr")[1] or "unknown" in say(run_dir, "filtr")[1]
     assert "cannot be understood" in say(run_dir, "filter", "--search", "((")[1]
 

@@ -7,6 +7,7 @@ that BM25 counts words over all their documents.
 """
 
 import hashlib
+import shlex
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
@@ -82,7 +83,8 @@ class RunSearch:
                 "no job of the run has made a search index",
                 where=run_url,
                 expected=f"a job: {', '.join(names)}",
-                fix="name one of these after the run: an index of its documents is made at once",
+                fix="name one of these after the run, and its documents are indexed at once: "
+                f"tokenmill inspect {shlex.quote(run_url)} {names[-1]} --search WORD",
             )
 
     def _add_group(self, urls: list[str], num_bytes: int) -> None:
