@@ -301,6 +301,17 @@ def test_a_fix_of_a_large_job_keeps_its_finished_shards(monkeypatch):
     assert commit in list(folders_of("run")["filter"].commits())
 
 
+@pytest.mark.parametrize("is_large", [True, False])
+def test_a_dry_run_says_whether_work_on_changed_rows_is_kept(is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    start("run filter.yaml")
+    assert "inputs have changed" not in start("run filter.yaml --dry-run")
+    Path("rows/b.csv").write_text("text\nlonger\n")
+    for shown in (start("run filter.yaml --dry-run"), invoke("resume run --use-new-inputs --dry-run")):
+        assert ("finished work is kept" in shown) == is_large
+
+
 def test_only_the_requeued_job_that_began_a_run_keeps_its_rows(monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     start("run filter.yaml")

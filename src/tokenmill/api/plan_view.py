@@ -45,6 +45,8 @@ from tokenmill.operations.tables import print_first_scripts, print_one_script, p
 from tokenmill.recipes.keys.short import describe_short_keys
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.changes import describe_kept_work
+from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["RunPlan", "show_plan"]
@@ -170,6 +172,7 @@ def show_plan(
     """
     view = view or PlanView()
     _check_settings(recipe, run_dir, executor, view, output)
+    view.warnings += _list_kept_work(recipe, run_dir)
     previews = preview_recipe(recipe, run_dir, executor)
     by_name = {preview.name: preview for preview in previews}
     skipped = {preview.name for preview in previews if preview.state == "complete"}
@@ -210,6 +213,15 @@ def show_plan(
     return RunPlan(
         jobs=by_name, estimates=value["outlooks"], core_hours=hours, cost=cost, summary=value["summary"]
     )
+
+
+def _list_kept_work(recipe: Recipe, run_dir: str) -> list[str]:
+    """Return the warnings that a run gives for changed inputs that restart nothing, such as large ones."""
+    verified = recipe.contents.verified if recipe.contents else ()
+    uncompared = recipe.contents.uncompared if recipe.contents else ()
+    nodes = lay_out(recipe, storage.absolute(run_dir)).values()
+    warnings = [describe_kept_work(node.folder, verified, uncompared) for node in nodes]
+    return [warning for warning in warnings if warning]
 
 
 def _list_warnings(recipe: Recipe, previews: Sequence[JobPreview], executor: Executor) -> list[str]:

@@ -129,14 +129,17 @@ def warn_of_changes(
     folder: JobFolder, verified: Collection[str] = (), uncompared: Collection[str] = ()
 ) -> None:
     """Warn if a job's finished work is based on inputs that have changed."""
+    if warning := describe_kept_work(folder, verified, uncompared):
+        _log.warning("%s", warning, extra=KEPT_WORK)
+
+
+def describe_kept_work(folder: JobFolder, verified: Collection[str], uncompared: Collection[str]) -> str:
+    """Return the warning of ``warn_of_changes``; empty if there is none."""
     if is_fresh(folder) or not (changes := find_input_changes(folder, verified, uncompared)):
-        return
-    _log.warning(
-        "job %s: inputs have changed since it was planned, and finished work is kept as it is: %s. "
-        "For the new inputs choose another --run-dir",
-        folder.job.name,
-        describe_changes(list(map(str, changes))),
-        extra=KEPT_WORK,
+        return ""
+    return (
+        f"job {folder.job.name}: inputs have changed since it was planned, and finished work is kept as it "
+        f"is: {describe_changes(list(map(str, changes)))}. For the new inputs choose another --run-dir"
     )
 
 
