@@ -188,6 +188,17 @@ def test_losses_before_and_after_survive_a_stop(given, tmp_path):
     ]
 
 
+@pytest.mark.not_quick
+def test_the_line_of_progress_names_each_long_measurement(given, tmp_path, monkeypatch):
+    lines = []
+    monkeypatch.setattr("tokenmill.run_folder.jobs.job.Task.tell", lambda _, text, **__: lines.append(text))
+    one(tmp_path, given, changed(model=None, compared_heldout=("heldout",), num_steps=4))
+    compared = "measuring the held-out loss of the input heldout"
+    assert lines[lines.index("starting the first step") - 1] == compared
+    assert "step 4 of 4, measuring the held-out loss" in lines
+    assert lines[-1] == compared
+
+
 def trained_by_recipe(folder: Path, inputs, *settings: str):
     settings = ("trainer+={seq_len: 16, heldout_sequences: 1}", "budget_tokens=64", *settings)
     overrides = [f"jobs.train.config.{text}" for text in settings]

@@ -335,9 +335,9 @@ class _TrainingLoop:
         self._learner.start(self._task, has_new_tokens=self._data.has_new_tokens)
         # On a GPU, compare the fast kernels with plain torch before any step relies on them.
         check_learner(self._config, self._task, self._world, self._learner, step + 1)
+        self._monitor.measure_start(step)
         compiling = ", which torch.compile makes slow" if self._config.parallel.compile else ""
         self._task.report_phase(f"starting the first step{compiling}")
-        self._monitor.measure_start(step)
 
         # If the last step was loaded from another job folder, this job still needs a checkpoint as output.
         if step == num_steps and self._state.is_branched:

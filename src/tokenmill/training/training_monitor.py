@@ -56,6 +56,8 @@ class TrainingMonitor:
 
     def measure_heldout(self, step: int) -> dict[str, Any]:
         """Return the held-out losses after a step, as fields of its record."""
+        if step == self.config.num_steps:  # the time left is that of the steps, and this may take far longer
+            self.task.report_phase(f"step {step} of {step}, measuring the held-out loss")
         with (
             self.task.doing("evaluation", f"the evaluation after step {step}"),
             self.watch.status.timing("evaluation"),

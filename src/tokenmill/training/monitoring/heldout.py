@@ -138,6 +138,7 @@ class HeldoutComparison:
     def _measure(self) -> dict[str, float | None]:
         losses = {}
         for name, stream in self._streams.items():
+            self._task.report_phase(f"measuring the held-out loss of the input {name}")
             with self._task.doing("evaluation", f"the evaluation of the input {name}"):
                 losses[name] = self._learner.evaluate(stream, self._num_sequences)
         return losses
