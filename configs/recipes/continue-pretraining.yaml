@@ -18,6 +18,7 @@ inputs:
 
 options:
   - {name: budget-tokens, key: jobs.train.config.budget_tokens, help: Tokens to train on; without it one pass.}
+  - steps
   - lr
   - batch-size
   - seq-len
