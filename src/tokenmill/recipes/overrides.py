@@ -1,5 +1,6 @@
 """The overrides of a recipe, ``--set KEY=VALUE``: none may create a job by a typo, or be lost in silence."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -152,12 +153,24 @@ def describe_unused_values(values: yaml_values.Values, overrides: Sequence[Overr
             notes.append(f"{override.key} has no effect, since num_steps is {steps}; --steps 0 counts epochs")
         elif name == "warmup_share" and written.get((*parent, "num_warmup_steps")) is not None:
             notes.append(f"{override.key} has no effect, since --warmup-steps is given")
-        elif name == "warmup_share":
-            warmup = (*parent, "trainer", "schedule", "warmup_steps")
-            # A warm-up of this command may have been computed from the share.
-            if warmup in written and all(each.path != warmup for each in overrides):
-                notes.append(f"{override.key} has no effect, since the warm-up is set; give --warmup-steps N")
+        elif name == "warmup_share" and _has_other_warmup(written, parent, override.value):
+            notes.append(f"{override.key} has no effect, since the warm-up is set; give --warmup-steps N")
     return notes
+
+
+def _has_other_warmup(written: Mapping[yaml_values.Path, Any], config: Sequence[Any], share: Any) -> bool:
+    """Return whether a continued pretraining has a warm-up that was not computed from its share."""
+    warmup = written.get((*config, "trainer", "schedule", "warmup_steps"))
+    steps = written.get((*config, "trainer", "num_steps"))
+    if isinstance(steps, int) and warmup == count_short_warmup(steps, share):
+        return False
+    return warmup is not None
+
+
+def count_short_warmup(num_steps: int, share: object) -> int:
+    """Return the warm-up of a continued pretraining of a few steps; the default share gives one step."""
+    wanted = math.ceil(share * num_steps) if isinstance(share, int | float) else 1
+    return min(num_steps // 2, wanted)
 
 
 def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) -> list[str]:

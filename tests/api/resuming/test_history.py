@@ -366,6 +366,11 @@ def test_a_change_names_the_rate_that_the_training_had_chosen(caplog):
     printed = tokenmill("run more.yaml --run-dir run --steps 4 --set train.warmup_share=0.5 --stop-at-step 2")
     assert "--warmup-steps 2" in printed
     assert "has no effect" not in printed + caplog.text
+    typed = "--set train.warmup_share=0.5 --set train.trainer.schedule.warmup_steps=1"
+    assert (
+        "has no effect"
+        in tokenmill(f"run more.yaml --run-dir other --steps 4 {typed} --dry-run") + caplog.text
+    )
     chosen = open_last_state("run").state.extra["config"]["schedule"]["peak_learning_rate"]
     assert chosen != 0.001  # the default, which stands in the job's config
     assert f"peak_learning_rate was {chosen}, is 3e-05" in tokenmill("resume run --lr 3e-5")

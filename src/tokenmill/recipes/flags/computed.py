@@ -11,6 +11,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import STANDARD_OPTIONS
+from tokenmill.recipes.overrides import count_short_warmup
 
 __all__: list[str] = []
 
@@ -123,9 +124,8 @@ def shorten_default_warmups(outline: RecipeOutline, note: Callable[[str], object
         is_open = isinstance(schedule, Mapping) and "warmup_steps" not in schedule
         if is_open and isinstance(steps, int) and 0 < steps < ScheduleConfig.warmup_steps:
             warmup = steps // 2
-            if is_continued:  # its default share of so few steps is one step
-                share = config.get("warmup_share")
-                warmup = min(warmup, math.ceil(share * steps) if isinstance(share, int | float) else 1)
+            if is_continued:
+                warmup = count_short_warmup(steps, config.get("warmup_share"))
             key = f"jobs.{job}.{outline.kinds[job].options_key}.schedule.warmup_steps"
             overrides.append(Override.from_value(key, warmup))
             note(f"--steps {steps} shortens the warm-up of {job} to --warmup-steps {warmup}")
