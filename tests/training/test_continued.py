@@ -195,7 +195,7 @@ def test_the_line_of_progress_names_each_long_measurement(given, tmp_path, monke
     one(tmp_path, given, changed(model=None, compared_heldout=("heldout",), num_steps=4))
     compared = "measuring the held-out loss of the input heldout"
     assert lines[lines.index("starting the first step") - 1] == compared
-    assert "step 4 of 4, measuring the held-out loss" in lines
+    assert lines[lines.index("step 4 of 4, measuring the held-out loss") + 1] == "step 4 of 4"
     assert lines[-1] == compared
 
 

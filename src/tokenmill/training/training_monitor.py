@@ -56,7 +56,9 @@ class TrainingMonitor:
 
     def measure_heldout(self, step: int) -> dict[str, Any]:
         """Return the held-out losses after a step, as fields of its record."""
-        if step == self.config.num_steps:  # the time left is that of the steps, and this may take far longer
+        # The time left is that of the steps, and the last measurement may take far longer than they do.
+        is_announced = step == self.config.num_steps and len(self.data.heldout) > 0
+        if is_announced:
             self.task.report_phase(f"step {step} of {step}, measuring the held-out loss")
         with (
             self.task.doing("evaluation", f"the evaluation after step {step}"),
@@ -64,7 +66,10 @@ class TrainingMonitor:
             self.learner.weights.evaluating(),
         ):
             fields = measure_heldout(self.config, step, self.learner, self.data)
-            return fields | self.state.comparison.measure_curves() | self.state.bigram_start.list_fields(step)
+            fields |= self.state.comparison.measure_curves() | self.state.bigram_start.list_fields(step)
+        if is_announced:
+            self.task.report_phase(f"step {step} of {step}")
+        return fields
 
     def count_step(self, step: int, result: StepResult, seconds: float) -> None:
         """Add a step to the throughput, and warn of a skipped step or of slow ranks."""
