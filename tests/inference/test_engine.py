@@ -520,7 +520,6 @@ def test_the_limit_is_that_of_training_unless_the_config_says_otherwise(trained_
         ({"prompts": ()}, "prompts"),
         ({"num_samples": 0}, "num_samples"),
         ({"max_new_tokens": 0}, "max_new_tokens"),
-        ({"max_new_tokens": 64}, "max_new_tokens"),
     ],
 )
 def test_run_refuses_to_generate_nothing(
@@ -529,6 +528,13 @@ def test_run_refuses_to_generate_nothing(
     values = {"prompts": ("a",), **values}
     with pytest.raises(ConfigError, match=f"where: {where}"):
         run(GenerateConfig(**values), trained_model.task(tmp_path))
+
+
+def test_the_engine_refuses_as_many_new_tokens_as_it_has_positions() -> None:
+    with pytest.raises(ConfigError, match="where: max_new_tokens"):
+        make_engine(seq_len=64).generate(
+            [Prompt(name="", ids=(1,))], max_new_tokens=64, sampling=SamplingConfig()
+        )
 
 
 def test_missing_inputs_are_named(trained_model: TrainedModel, tmp_path: Path) -> None:
