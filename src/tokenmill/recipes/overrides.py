@@ -169,7 +169,9 @@ def _has_other_warmup(written: Mapping[yaml_values.Path, Any], config: Sequence[
 
 def count_short_warmup(num_steps: int, share: object) -> int:
     """Return the warm-up of a continued pretraining of a few steps; the default share gives one step."""
-    wanted = math.ceil(share * num_steps) if isinstance(share, int | float) else 1
+    wanted = 1
+    if isinstance(share, int | float) and 0 <= share <= 1:  # the job's config refuses other values
+        wanted = math.ceil(share * num_steps)
     return min(num_steps // 2, wanted)
 
 
