@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control import driver_lock as module
 from tokenmill.executors.control.driver import Driver, run_recipe
-from tokenmill.executors.control.driver_lock import DriverLock, lock_run, newest_epoch
+from tokenmill.executors.control.driver_lock import DriverLock, OutdatedPlanError, lock_run, newest_epoch
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.reading import driver_of
 
@@ -57,6 +58,62 @@ def test_a_living_driver_elsewhere_is_left_alone(tmp_path: Path, monkeypatch: py
         pass
     timer.join()
     assert newest_epoch(str(tmp_path)) == 1
+
+
+def lose_the_first_claim(monkeypatch, run, *, is_brief):
+    """Let another driver publish its claim just before ours; return its thread, and a list of its checks."""
+    publish_once = storage.publish_once
+    has_claimed = threading.Event()
+    may_go_on = threading.Event()
+    checks = []
+
+    def drive():
+        with lock_run(run, is_brief=is_brief) as lock:
+            time.sleep(0.5)
+            lock.check()
+            checks.append(lock.epoch)
+
+    rival = threading.Thread(target=drive)
+
+    def publish_in_turn(url, data):
+        if threading.current_thread() is rival:
+            is_published = publish_once(url, data)
+            has_claimed.set()
+            may_go_on.wait()  # as with a slow fsync, its heartbeat comes only after we have lost
+            return is_published
+        if not has_claimed.is_set():
+            rival.start()
+            has_claimed.wait()
+        is_published = publish_once(url, data)
+        may_go_on.set()
+        return is_published
+
+    monkeypatch.setattr(storage, "publish_once", publish_in_turn)
+    return rival, checks
+
+
+def test_a_gate_that_claims_the_run_at_the_same_moment_is_waited_for(tmp_path, monkeypatch):
+    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=True)
+    with lock_run(str(tmp_path)) as lock:
+        assert checks == [1]
+        assert lock.epoch == 2
+    rival.join()
+
+
+def test_a_plan_is_outdated_by_a_gate_that_claims_the_run_at_the_same_moment(tmp_path, monkeypatch):
+    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=True)
+    with pytest.raises(OutdatedPlanError), lock_run(str(tmp_path), after=0):
+        pass
+    rival.join()
+    assert checks == [1]
+
+
+def test_a_lasting_driver_that_claims_the_run_at_the_same_moment_keeps_it(tmp_path, monkeypatch):
+    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=False)
+    with pytest.raises(IdentityError, match="another driver works on this run"), lock_run(str(tmp_path)):
+        pass
+    rival.join()
+    assert checks == [1]
 
 
 def test_a_replaced_driver_launches_nothing(text_folder: Path, tmp_path: Path) -> None:

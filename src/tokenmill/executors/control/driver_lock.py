@@ -122,7 +122,7 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
     only submits and detaches, is waited for. A controller that is only a substitute is replaced at once.
 
     Raises:
-        IdentityError: a living driver works on the run, or another one claimed it at the same moment.
+        IdentityError: a driver that is not brief works on the run, or has claimed it at the same moment.
         OutdatedPlanError: ``after`` is given, and is not the epoch of the last driver.
     """
     is_controller = variable("SLURM_JOB_NAME").startswith(_CONTROLLER_NAMES)
@@ -130,21 +130,8 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
     if not (has_substitute and (driver_of(run_url) or {}).get("is_controller")):
         _wait_for_expiry(run_url)
     storage.share_with_group(run_url)
-    lock = DriverLock(run_url, newest_epoch(run_url) + 1)
-    if after not in (None, lock.epoch - 1):
-        raise OutdatedPlanError("another driver has changed the run", where=run_url, fix="run this again")
-    owner = {
-        "epoch": lock.epoch,
-        "host": socket.gethostname(),
-        "pid": os.getpid(),
-        "started": start_time(os.getpid()),
-        "machine": machine_id(),
-        "is_brief": is_brief,
-        "is_controller": is_controller,
-    }
-    claim = storage.join(run_url, "drivers", f"{lock.epoch:06d}.json")
-    if not storage.publish_once(claim, storage.dump_json(owner)):
-        raise _locked_error(run_url, dict(storage.read_json(claim)))
+    owner = _publish_claim(run_url, after, is_brief=is_brief, is_controller=is_controller)
+    lock = DriverLock(run_url, owner["epoch"])
     if has_substitute:
         storage.remove(_substitute_url(run_url))
     url = storage.join(run_url, "driver.json")
@@ -170,6 +157,34 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
         thread.join(HEARTBEAT_SECONDS)
         if newest_epoch(run_url) == lock.epoch:
             storage.remove(url)
+
+
+def _publish_claim(run_url: str, after: int | None, *, is_brief: bool, is_controller: bool) -> dict[str, Any]:
+    """Claim the next epoch, and return the claim. A brief driver that wins the race for it is waited for."""
+    while True:
+        epoch = newest_epoch(run_url) + 1
+        if after not in (None, epoch - 1):
+            raise OutdatedPlanError("another driver has changed the run", where=run_url, fix="run this again")
+        claim = {
+            "epoch": epoch,
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "started": start_time(os.getpid()),
+            "machine": machine_id(),
+            "is_brief": is_brief,
+            "is_controller": is_controller,
+        }
+        url = storage.join(run_url, "drivers", f"{epoch:06d}.json")
+        if storage.publish_once(url, storage.dump_json(claim)):
+            return claim
+        winner = dict(storage.read_json(url))
+        if not winner.get("is_brief"):
+            raise _locked_error(run_url, winner)
+        # The run looks idle until the winner's first heartbeat, which follows its claim.
+        deadline = time.monotonic() + HEARTBEAT_SECONDS
+        while driver_of(run_url) is None and time.monotonic() < deadline:
+            time.sleep(0.2)
+        _wait_for_expiry(run_url)
 
 
 def _wait_for_expiry(run_url: str) -> None:
