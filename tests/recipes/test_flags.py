@@ -248,6 +248,7 @@ REFUSED = {
     "documents --min-words 9": "gopher_quality",
     "documents --redact-pii": "the blocks pii",
     "dedup --column body": "something else: --text-column. ",
+    "sft --column b": "something else: .*--prompt-column",
     "sft --job sft": "no flag changes",
     "llama-8b --epochs 2": "--steps N",
     "llama-8b --model gpt2": "run continue-pretraining",

@@ -460,12 +460,15 @@ class _Translator:
         for standard, option in STANDARD_OPTIONS.items():
             if self.outline.find_targets(option) or is_computed(self.outline, standard, ()):
                 known += [f"--{each}" for each in (standard, *option.aliases.split())]
-        known += [f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3]
+        keys = {f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3} - set(known)
+        known += keys
         # Only a slip of the finger is corrected. A name that is merely similar has another meaning,
         # and so has one with a further word: --wd-schedule is not --schedule.
         known = [each for each in known if not set(each[2:].split("-")) < set(name.split("-"))]
         known = [each for each in known if not is_opposite(name, each)]
         near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
+        if near and near[0] in keys and not self._is_unique_key(near[0], flag):
+            near = []  # the corrected command would be refused too
         fix = find_advice(name, " ".join(flag.words)) or find_hint(name)
         if name == "dependency":
             self.corrections[flag] = []
@@ -489,6 +492,14 @@ class _Translator:
             fix=fix or self._point_to_similar(name),
             tag="unknown_flag",
         )
+
+    def _is_unique_key(self, option: str, flag: TypedFlag) -> bool:
+        """Return whether an option that is spelled like a key's end names one key."""
+        try:
+            self._expand(self._spell_key(option.removeprefix("--")), flag)
+        except ConfigError:
+            return False
+        return True
 
     def _point_to_similar(self, name: str) -> str:
         """Return the options that resemble an unknown flag, and the commands that list all."""
