@@ -406,6 +406,7 @@ def test_resume_names_the_file_of_an_interrupted_run_and_writes_it_when_asked(mo
     before = json.loads(invoke("record a --json"))
     assert before["command"].endswith(flags)
     invoke("resume a --dry-run")
+    assert "to finish this run" in invoke("export a out.jsonl", code=1)
     assert f"tokenmill resume a {flags}" in invoke("resume a")
     assert not file.exists()
     invoke(f"resume a {flags}")

@@ -84,7 +84,10 @@ def refuse_data_run(run: str, place: str) -> None:
         return
     fix = "name a run that trains one, a model's folder, or OWNER/NAME on the Hub"
     if "writer" in folders[-1].job.config:
-        fix += f"; for this run's documents: tokenmill resume {shlex.quote(run)} --output FILE.jsonl"
+        purpose = "for this run's documents"
+        if any(folder.manifest() is None for folder in folders):
+            purpose = "to finish this run and then write its documents"
+        fix += f"; {purpose}: tokenmill resume {shlex.quote(run)} --output FILE.jsonl"
     raise InputError("the run prepares data, and has no language model", where=place, fix=fix)
 
 
