@@ -1,9 +1,11 @@
 """One driver at a time, and none that was replaced decides any more."""
 
 import os
+import socket
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +18,7 @@ from tokenmill.executors.control import driver_lock as module
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.driver_lock import DriverLock, OutdatedPlanError, lock_run, newest_epoch
 from tokenmill.run_folder.graph import lay_out, write_run
+from tokenmill.run_folder.leases import machine_id, start_time
 from tokenmill.run_folder.reading import driver_of
 
 
@@ -60,60 +63,71 @@ def test_a_living_driver_elsewhere_is_left_alone(tmp_path: Path, monkeypatch: py
     assert newest_epoch(str(tmp_path)) == 1
 
 
-def lose_the_first_claim(monkeypatch, run, *, is_brief):
-    """Let another driver publish its claim just before ours; return its thread, and a list of its checks."""
+@pytest.fixture
+def rival(tmp_path, monkeypatch):
+    """A function that lets another driver claim the run. Its first heartbeat is late, as after fsync."""
+    monkeypatch.setattr(module, "_FIRST_HEARTBEAT_SECONDS", 600.0)
+    monkeypatch.setattr(module, "MAX_BRIEF_SECONDS", 600.0)
+    heartbeat = tmp_path / "driver.json"
     publish_once = storage.publish_once
-    has_claimed = threading.Event()
-    may_go_on = threading.Event()
-    checks = []
+    steps = []
 
-    def drive():
-        with lock_run(run, is_brief=is_brief) as lock:
-            time.sleep(0.5)
-            lock.check()
-            checks.append(lock.epoch)
+    def take_step(seconds):
+        assert newest_epoch(str(tmp_path)) == 1
+        steps.pop(0)()
 
-    rival = threading.Thread(target=drive)
+    def claim(**kind):
+        parent = {"pid": os.getppid(), "started": start_time(os.getppid()), "machine": machine_id()}
+        data = storage.dump_json({"epoch": 1, "host": socket.gethostname(), **parent, **kind})
+        publish_once(str(tmp_path / "drivers/000001.json"), data)
+        steps.extend([lambda: heartbeat.write_bytes(data), heartbeat.unlink])
+        return steps
 
-    def publish_in_turn(url, data):
-        if threading.current_thread() is rival:
-            is_published = publish_once(url, data)
-            has_claimed.set()
-            may_go_on.wait()  # as with a slow fsync, its heartbeat comes only after we have lost
-            return is_published
-        if not has_claimed.is_set():
-            rival.start()
-            has_claimed.wait()
-        is_published = publish_once(url, data)
-        may_go_on.set()
-        return is_published
-
-    monkeypatch.setattr(storage, "publish_once", publish_in_turn)
-    return rival, checks
+    # The other driver goes on whenever ours waits.
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=time.monotonic, sleep=take_step))
+    return claim
 
 
-def test_a_gate_that_claims_the_run_at_the_same_moment_is_waited_for(tmp_path, monkeypatch):
-    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=True)
+def claim_before_ours(monkeypatch, claim):
+    def share(run):
+        monkeypatch.setattr(storage, "share_with_group", lambda run: None)
+        claim()
+
+    monkeypatch.setattr(storage, "share_with_group", share)
+
+
+def test_a_gate_that_claims_the_run_at_the_same_moment_is_waited_for(tmp_path, monkeypatch, rival):
+    claim_before_ours(monkeypatch, lambda: rival(is_brief=True, is_controller=True))
     with lock_run(str(tmp_path)) as lock:
-        assert checks == [1]
         assert lock.epoch == 2
-    rival.join()
 
 
-def test_a_plan_is_outdated_by_a_gate_that_claims_the_run_at_the_same_moment(tmp_path, monkeypatch):
-    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=True)
+def test_a_plan_is_outdated_by_a_gate_that_claims_the_run_at_the_same_moment(tmp_path, monkeypatch, rival):
+    claim_before_ours(monkeypatch, lambda: rival(is_brief=True, is_controller=True))
     with pytest.raises(OutdatedPlanError), lock_run(str(tmp_path), after=0):
         pass
-    rival.join()
-    assert checks == [1]
 
 
-def test_a_lasting_driver_that_claims_the_run_at_the_same_moment_keeps_it(tmp_path, monkeypatch):
-    rival, checks = lose_the_first_claim(monkeypatch, str(tmp_path), is_brief=False)
+def test_a_lasting_driver_that_claims_the_run_at_the_same_moment_keeps_it(tmp_path, monkeypatch, rival):
+    claim_before_ours(monkeypatch, lambda: rival(is_brief=False))
     with pytest.raises(IdentityError, match="another driver works on this run"), lock_run(str(tmp_path)):
         pass
-    rival.join()
-    assert checks == [1]
+    assert newest_epoch(str(tmp_path)) == 1
+
+
+@pytest.mark.parametrize("is_gate", [False, True])
+def test_a_gate_and_a_script_wait_for_the_first_heartbeat_of_the_other(tmp_path, monkeypatch, rival, is_gate):
+    monkeypatch.setenv("SLURM_JOB_NAME", "tokenmill-gate-0123abcd-c0" if is_gate else "")
+    steps_left = rival(is_brief=True, is_controller=not is_gate)
+    with lock_run(str(tmp_path), is_brief=True) as lock:
+        assert lock.epoch == 2
+        assert not steps_left
+
+
+def test_a_damaged_claim_does_not_block_the_next_driver(tmp_path):
+    storage.write_atomic(str(tmp_path / "drivers/000001.json"), b"")
+    with lock_run(str(tmp_path)) as lock:
+        assert lock.epoch == 2
 
 
 def test_a_replaced_driver_launches_nothing(text_folder: Path, tmp_path: Path) -> None:

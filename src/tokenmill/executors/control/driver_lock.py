@@ -21,7 +21,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
-from tokenmill.errors import IdentityError, InputError, TokenmillError
+from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError
 from tokenmill.run_folder.files.layout import parse_numbers
 from tokenmill.run_folder.leases import machine_id, start_time
 from tokenmill.run_folder.reading import DRIVER_SILENCE_SECONDS, driver_of
@@ -31,6 +31,8 @@ __all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute", 
 MAX_BRIEF_SECONDS = 30.0
 """Time for which a gate, or a command with --detach, is waited for."""
 HEARTBEAT_SECONDS = 5.0
+_FIRST_HEARTBEAT_SECONDS = 2.0
+"""Time that a driver gets from its claim to its first heartbeat, between which a folder is synced."""
 SILENCE_SECONDS = DRIVER_SILENCE_SECONDS
 _CONTROLLER_NAMES = ("tokenmill-job-", "tokenmill-gate-")
 """Beginnings of the names that controller jobs have at SLURM."""
@@ -84,7 +86,11 @@ def find_idle_epoch(run_url: str) -> int:
 def newest_claim(run_url: str) -> dict[str, Any]:
     """Return the claim of the last driver; empty if there was none."""
     epoch = newest_epoch(run_url)
-    return dict(storage.read_json(storage.join(run_url, "drivers", f"{epoch:06d}.json"))) if epoch else {}
+    return dict(storage.read_json(_claim_url(run_url, epoch))) if epoch else {}
+
+
+def _claim_url(run_url: str, epoch: int) -> str:
+    return storage.join(run_url, "drivers", f"{epoch:06d}.json")
 
 
 def abandoned_lock(run_url: str) -> dict[str, Any] | None:
@@ -122,16 +128,21 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
     only submits and detaches, is waited for. A controller that is only a substitute is replaced at once.
 
     Raises:
-        IdentityError: a driver that is not brief works on the run, or has claimed it at the same moment.
+        IdentityError: a living driver works on the run, and is not brief or exceeds ``MAX_BRIEF_SECONDS``.
         OutdatedPlanError: ``after`` is given, and is not the epoch of the last driver.
     """
     is_controller = variable("SLURM_JOB_NAME").startswith(_CONTROLLER_NAMES)
     has_substitute = not is_controller and storage.exists(_substitute_url(run_url))
-    if not (has_substitute and (driver_of(run_url) or {}).get("is_controller")):
-        _wait_for_expiry(run_url)
-    storage.share_with_group(run_url)
-    owner = _publish_claim(run_url, after, is_brief=is_brief, is_controller=is_controller)
-    lock = DriverLock(run_url, owner["epoch"])
+    owner = {
+        "host": socket.gethostname(),
+        "pid": os.getpid(),
+        "started": start_time(os.getpid()),
+        "machine": machine_id(),
+        "is_brief": is_brief,
+        "is_controller": is_controller,
+    }
+    lock = DriverLock(run_url, _claim_next_epoch(run_url, owner, after, has_substitute=has_substitute))
+    owner["epoch"] = lock.epoch
     if has_substitute:
         storage.remove(_substitute_url(run_url))
     url = storage.join(run_url, "driver.json")
@@ -159,32 +170,43 @@ def lock_run(run_url: str, *, is_brief: bool = False, after: int | None = None) 
             storage.remove(url)
 
 
-def _publish_claim(run_url: str, after: int | None, *, is_brief: bool, is_controller: bool) -> dict[str, Any]:
-    """Claim the next epoch, and return the claim. A brief driver that wins the race for it is waited for."""
+def _claim_next_epoch(run_url: str, owner: dict[str, Any], after: int | None, *, has_substitute: bool) -> int:
+    """Wait until the run is free, publish a claim, and return its epoch."""
+    has_raced = False
     while True:
-        epoch = newest_epoch(run_url) + 1
-        if after not in (None, epoch - 1):
-            raise OutdatedPlanError("another driver has changed the run", where=run_url, fix="run this again")
-        claim = {
-            "epoch": epoch,
-            "host": socket.gethostname(),
-            "pid": os.getpid(),
-            "started": start_time(os.getpid()),
-            "machine": machine_id(),
-            "is_brief": is_brief,
-            "is_controller": is_controller,
-        }
-        url = storage.join(run_url, "drivers", f"{epoch:06d}.json")
-        if storage.publish_once(url, storage.dump_json(claim)):
-            return claim
-        winner = dict(storage.read_json(url))
-        if not winner.get("is_brief"):
-            raise _locked_error(run_url, winner)
-        # The run looks idle until the winner's first heartbeat, which follows its claim.
-        deadline = time.monotonic() + HEARTBEAT_SECONDS
-        while driver_of(run_url) is None and time.monotonic() < deadline:
-            time.sleep(0.2)
-        _wait_for_expiry(run_url)
+        last = newest_epoch(run_url)
+        # A gate starts at any moment, also between two executors of a script. Other drivers rarely meet,
+        # and would be slowed down whenever one follows another.
+        if last and (has_raced or _is_claimed_by_controller(run_url, last) != owner["is_controller"]):
+            _wait_for_first_heartbeat(run_url, last)
+        if not (has_substitute and (driver_of(run_url) or {}).get("is_controller")):
+            _wait_for_expiry(run_url)
+        if newest_epoch(run_url) == last:
+            if after not in (None, last):
+                raise outdated_plan_error(run_url)
+            storage.share_with_group(run_url)
+            url = _claim_url(run_url, last + 1)
+            if storage.publish_once(url, storage.dump_json({"epoch": last + 1} | owner)):
+                return last + 1
+            winner = dict(storage.read_json(url))
+            if not winner.get("is_brief"):
+                raise _locked_error(run_url, winner)
+        has_raced = True
+
+
+def _is_claimed_by_controller(run_url: str, epoch: int) -> bool:
+    try:
+        return bool(storage.read_json(_claim_url(run_url, epoch)).get("is_controller"))
+    except (InputError, StorageError):  # a damaged claim must not keep the run from resuming
+        return False
+
+
+def _wait_for_first_heartbeat(run_url: str, epoch: int) -> None:
+    """Give a new claim time for its first heartbeat, until which the run looks idle."""
+    age = storage.age_seconds(_claim_url(run_url, epoch), run_url) or 0.0
+    deadline = time.monotonic() + _FIRST_HEARTBEAT_SECONDS - age
+    while time.monotonic() < deadline and driver_of(run_url) is None:
+        time.sleep(0.1)
 
 
 def _wait_for_expiry(run_url: str) -> None:
@@ -212,6 +234,11 @@ def _wait_for_expiry(run_url: str) -> None:
             return
         if now.get("number") != other.get("number"):
             raise _locked_error(run_url, now)
+
+
+def outdated_plan_error(run_url: str) -> OutdatedPlanError:
+    """Return the error for a driver that must read the run again."""
+    return OutdatedPlanError("another driver has changed the run", where=run_url, fix="run this again")
 
 
 def _locked_error(run_url: str, other: dict[str, Any]) -> IdentityError:
