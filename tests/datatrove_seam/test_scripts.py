@@ -344,6 +344,24 @@ Slurm(steps("out", "end"), tasks=1, logging_dir="b", depends_job_id=first.job_id
     assert tokenmill.open_run("runs/script").state == "complete"
 
 
+def test_a_gate_keeps_the_jobs_that_the_script_has_added_since_it_read_the_run(fake_slurm, monkeypatch):
+    fake_slurm.configure(max_running=0)
+    first = "Slurm(steps(), logging_dir='a', job_name='first').run()\n"
+    start(first, "--detach")
+
+    def add_executor(recipe, executor):
+        start(first + "Slurm(steps(), logging_dir='b', job_name='second').run()", "--detach")
+        return recipe
+
+    successors = []
+    monkeypatch.setattr("tokenmill.cli.drive.with_secrets", add_executor)
+    monkeypatch.setattr("tokenmill.cli.drive.hand_over", lambda run, kind, executor: successors.append(kind))
+    result = CliRunner().invoke(app, ["drive", "runs/script", "--controller", "gate"])
+    assert result.exit_code == 0, result.output
+    assert set(folders_of("runs/script")) == {"first", "first-stats", "second", "second-stats"}
+    assert successors == ["gate"]
+
+
 def test_jobs_behind_a_failed_one_are_not_shown_as_submitted(fake_slurm):
     Path("site.yaml").write_text("poll_seconds: 0.2\nsettle_seconds: 0.2\n")
     Path("fail0").touch()

@@ -1,5 +1,6 @@
 """``tokenmill drive``: unattended runs, with the driver as a job or as a gate between launches."""
 
+import copy
 import signal
 import time
 from types import FrameType
@@ -16,6 +17,8 @@ from tokenmill.base.environment import variable
 from tokenmill.cli.command import ControllerOption, Output, RunArgument, command
 from tokenmill.errors import IdentityError
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.control.driver_lock import OutdatedPlanError
+from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.sites.fabric_settings import warn_of_lost
 from tokenmill.executors.waiting.episodes import forget_refusals
@@ -62,6 +65,7 @@ def _drive(
     placement = load_placement(run_dir, placement)
     use_frozen_code(run_dir, placement, "drive")
     run = read_run(run_dir)
+    scope = DriverScope(recorded_recipe=copy.deepcopy(run["recipe"]))
     executor = make_executor(placement)
     check_kind(controller, executor)
     if detach or controller == "process":  # a user has typed this command
@@ -84,10 +88,16 @@ def _drive(
 
     signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
     loaded = with_secrets(loaded, executor)
-    work = DriverArguments(recipe=loaded, executor=executor, detach=controller == "gate", relay=must_leave)
+    work = DriverArguments(
+        recipe=loaded, executor=executor, detach=controller == "gate", relay=must_leave, scope=scope
+    )
     with with_standby(run_dir, controller, executor, variable("SLURM_JOB_ID")):
         try:
             drive_run(work, run_dir, placement, load_notify_options(run_dir, telling), output)
+        except OutdatedPlanError:
+            if controller == "process":
+                raise
+            is_ending = True  # the site and the code may have changed too, and a successor reads them all
         except IdentityError:
             if controller != "gate" or driver_of(run_dir) is None:
                 raise
