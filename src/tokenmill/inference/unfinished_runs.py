@@ -85,7 +85,10 @@ def refuse_data_run(run: str, place: str) -> None:
     fix = "name a run that trains one, a model's folder, or OWNER/NAME on the Hub"
     if "writer" in folders[-1].job.config:
         purpose = "for this run's documents"
-        if any(folder.manifest() is None for folder in folders):
+        unfinished = [folder for folder in folders if folder.manifest() is None]
+        if unfinished and may_be_running(run, unfinished[0]):
+            purpose = "for this run's documents, once it has ended"
+        elif unfinished:
             purpose = "to finish this run and then write its documents"
         fix += f"; {purpose}: tokenmill resume {shlex.quote(run)} --output FILE.jsonl"
     raise InputError("the run prepares data, and has no language model", where=place, fix=fix)
