@@ -16,6 +16,7 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner
 
 import tokenmill
+from tokenmill.backends.controllers import hand_over
 from tokenmill.backends.pool.preload import preload_inputs
 from tokenmill.cli import app
 from tokenmill.data.datatrove_blocks import COMPARED
@@ -344,22 +345,29 @@ Slurm(steps("out", "end"), tasks=1, logging_dir="b", depends_job_id=first.job_id
     assert tokenmill.open_run("runs/script").state == "complete"
 
 
-def test_a_gate_keeps_the_jobs_that_the_script_has_added_since_it_read_the_run(fake_slurm, monkeypatch):
+@pytest.mark.parametrize("kind", ["gate", "job"])
+def test_a_controller_keeps_the_jobs_that_were_added_since_it_read_the_run(fake_slurm, monkeypatch, kind):
     fake_slurm.configure(max_running=0)
     first = "Slurm(steps(), logging_dir='a', job_name='first').run()\n"
+    second = "Slurm(steps(), logging_dir='b', job_name='second', env_command='true').run()"
     start(first, "--detach")
 
     def add_executor(recipe, executor):
-        start(first + "Slurm(steps(), logging_dir='b', job_name='second').run()", "--detach")
+        start(first + second, "--detach")
         return recipe
 
     successors = []
+
+    def record_hand_over(run, kind, executor):
+        successors.append(kind)
+        return hand_over(run, kind, executor)
+
     monkeypatch.setattr("tokenmill.cli.drive.with_secrets", add_executor)
-    monkeypatch.setattr("tokenmill.cli.drive.hand_over", lambda run, kind, executor: successors.append(kind))
-    result = CliRunner().invoke(app, ["drive", "runs/script", "--controller", "gate"])
+    monkeypatch.setattr("tokenmill.cli.drive.hand_over", record_hand_over)
+    result = CliRunner().invoke(app, ["drive", "runs/script", "--controller", kind])
     assert result.exit_code == 0, result.output
     assert set(folders_of("runs/script")) == {"first", "first-stats", "second", "second-stats"}
-    assert successors == ["gate"]
+    assert successors == [kind]
 
 
 def test_jobs_behind_a_failed_one_are_not_shown_as_submitted(fake_slurm):

@@ -62,10 +62,11 @@ def _drive(
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    placement = load_placement(run_dir, placement)
+    typed_placement = placement
+    placement = load_placement(run_dir, typed_placement)
     use_frozen_code(run_dir, placement, "drive")
     run = read_run(run_dir)
-    scope = DriverScope(recorded_recipe=copy.deepcopy(run["recipe"]))
+    recorded_recipe = copy.deepcopy(run["recipe"])
     executor = make_executor(placement)
     check_kind(controller, executor)
     if detach or controller == "process":  # a user has typed this command
@@ -86,8 +87,14 @@ def _drive(
         policy = ExecutorAdapter(executor).limit_policy
         return is_ending or (policy is not None and policy.is_in_the_way)
 
+    def is_outdated() -> bool:
+        if read_run(run_dir)["recipe"] != recorded_recipe:
+            return True
+        return load_placement(run_dir, typed_placement) != placement
+
     signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
     loaded = with_secrets(loaded, executor)
+    scope = DriverScope(is_outdated=is_outdated)
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=must_leave, scope=scope
     )
@@ -98,6 +105,7 @@ def _drive(
             if controller == "process":
                 raise
             is_ending = True  # the site and the code may have changed too, and a successor reads them all
+            executor = make_executor(load_placement(run_dir, typed_placement))
         except IdentityError:
             if controller != "gate" or driver_of(run_dir) is None:
                 raise

@@ -285,7 +285,7 @@ class ScriptRun:
 
     def _select_new(self, jobs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the jobs that the run lacks, and their unfinished ancestors."""
-        # A gate that had read the run before our last start has written it back without those jobs.
+        # A gate of an earlier release may have written the run back without the jobs of our last start.
         recorded = folders_of(self._url) if is_run(self._url) else {}
         known = self._started.keys() & recorded.keys()
         needed = jobs.keys() - known

@@ -57,7 +57,7 @@ from tokenmill.run_folder.changes import renew_plan
 from tokenmill.run_folder.files.latest import refresh_latest, show_latest
 from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.reading import excused_jobs, read_run
+from tokenmill.run_folder.reading import excused_jobs
 from tokenmill.run_folder.removals import list_input_urls, refuse_unfinished
 
 __all__ = ["Driver", "run_recipe"]
@@ -107,7 +107,7 @@ def run_recipe(
     kept = scope.kept_jobs  # jobs outside this recipe, which stay in the run but are not polled
     is_successor = relay is not None
     with lock_run(run_url, is_brief=detach, after=scope.epoch) as lock:
-        if scope.recorded_recipe is not None and scope.recorded_recipe != read_run(run_url)["recipe"]:
+        if scope.is_outdated and scope.is_outdated():
             raise outdated_plan_error(run_url)  # step 3 would drop the jobs that another driver has added
         # 1. No job may read or write a corpus from which `tokenmill remove` is still removing documents.
         refuse_unfinished(run_url, list_input_urls(recipe))

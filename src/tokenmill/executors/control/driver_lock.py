@@ -190,8 +190,10 @@ def _claim_next_epoch(run_url: str, owner: dict[str, Any], after: int | None, *,
                 return last + 1
             winner = dict(storage.read_json(url))
             if not winner.get("is_brief"):
+                _wait_for_first_heartbeat(run_url, last + 1)  # a gate continues only if it finds a driver
                 raise _locked_error(run_url, winner)
         has_raced = True
+        time.sleep(0.1)  # a listing may lag behind the other claim
 
 
 def _is_claimed_by_controller(run_url: str, epoch: int) -> bool:

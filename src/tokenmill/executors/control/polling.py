@@ -37,8 +37,8 @@ class DriverScope:
 
     epoch: int | None = None
     """The driver after which the caller has made the recipe; None if that does not matter."""
-    recorded_recipe: Mapping[str, object] | None = None
-    """The run's record of the recipe, if the caller has made its recipe from that."""
+    is_outdated: Callable[[], bool] | None = None
+    """Called under the lock: whether the run has changed since the caller read it."""
     partial_jobs: Mapping[str, Set[int]] = field(default_factory=dict)
     """Queued jobs of which the caller waits only for these shards."""
     kept_jobs: Mapping[str, Job] = field(default_factory=dict)
