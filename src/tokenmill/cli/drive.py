@@ -1,6 +1,5 @@
 """``tokenmill drive``: unattended runs, with the driver as a job or as a gate between launches."""
 
-import copy
 import signal
 import time
 from types import FrameType
@@ -50,7 +49,7 @@ def drive(
     """
     confirm_run(run_dir)
     with use_repeated_modules(run_dir):
-        _drive(run_dir, controller, detach=detach, placement=placement, telling=telling, output=output)
+        _drive(run_dir, controller, detach=detach, typed_placement=placement, telling=telling, output=output)
 
 
 def _drive(
@@ -58,15 +57,14 @@ def _drive(
     controller: ControllerOption,
     *,
     detach: bool,
-    placement: PlacementOptions,
+    typed_placement: PlacementOptions,
     telling: NotifyOptions,
     output: Output,
 ) -> None:
-    typed_placement = placement
+    use_frozen_code(run_dir, load_placement(run_dir, typed_placement), "drive")
+    scope = _watch_for_changes(run_dir, typed_placement)
     placement = load_placement(run_dir, typed_placement)
-    use_frozen_code(run_dir, placement, "drive")
     run = read_run(run_dir)
-    recorded_recipe = copy.deepcopy(run["recipe"])
     executor = make_executor(placement)
     check_kind(controller, executor)
     if detach or controller == "process":  # a user has typed this command
@@ -87,14 +85,8 @@ def _drive(
         policy = ExecutorAdapter(executor).limit_policy
         return is_ending or (policy is not None and policy.is_in_the_way)
 
-    def is_outdated() -> bool:
-        if read_run(run_dir)["recipe"] != recorded_recipe:
-            return True
-        return load_placement(run_dir, typed_placement) != placement
-
     signal.signal(signal.SIGUSR1, on_time_limit)  # the time limit of this job is near
     loaded = with_secrets(loaded, executor)
-    scope = DriverScope(is_outdated=is_outdated)
     work = DriverArguments(
         recipe=loaded, executor=executor, detach=controller == "gate", relay=must_leave, scope=scope
     )
@@ -113,3 +105,13 @@ def _drive(
             time.sleep(executor.poll_seconds)
         if controller == "gate" or must_leave():
             hand_over(run_dir, controller, executor)
+
+
+def _watch_for_changes(run_dir: str, typed_placement: PlacementOptions) -> DriverScope:
+    """Return the scope of a driver that is outdated once the run has another recipe or placement."""
+
+    def read_state() -> tuple[object, PlacementOptions]:
+        return read_run(run_dir)["recipe"], load_placement(run_dir, typed_placement)
+
+    before = read_state()
+    return DriverScope(is_outdated=lambda: read_state() != before)
