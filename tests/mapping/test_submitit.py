@@ -1,5 +1,6 @@
 """submitit's API on our runner; tools.compare.submitit_examples compares it with submitit on a real SLURM."""
 
+import contextlib
 import gzip
 import json
 import operator
@@ -202,8 +203,11 @@ def test_a_job_ends_with_its_run(executor, started, monkeypatch):
 
 @pytest.mark.parametrize(("is_timeout", "num_tasks"), [(False, 2), (True, 1)])
 def test_only_timeouts_use_up_the_restarts(executor, started, is_timeout, num_tasks):
+    kept = []  # Python would drop the handler's exception if the signal came during the job's __del__
+
     def interrupt():
-        tokenmill.submitit.SlurmJob("logs/%j", submitit.JobEnvironment().job_id)._interrupt(is_timeout)
+        kept.append(tokenmill.submitit.SlurmJob("logs/%j", submitit.JobEnvironment().job_id))
+        kept[-1]._interrupt(is_timeout)
 
     executor.update_parameters(tasks_per_node=num_tasks)
     job = executor.submit(make_counter(2, interrupt))
@@ -212,6 +216,25 @@ def test_only_timeouts_use_up_the_restarts(executor, started, is_timeout, num_ta
         assert "timed-out too many times" in str(job.exception())
     else:
         assert job.results() == [3, 3]
+
+
+@pytest.mark.parametrize("place", ["finalizer", "bare except"])
+def test_a_call_is_requeued_although_its_exit_gets_lost(executor, started, place):
+    class Finalizer:
+        def __del__(self):
+            signal.raise_signal(signal.SIGUSR2)
+
+    def interrupt():
+        sys.modules["tokenmill.mapping.submitit.call"].KILL_WAIT_SECONDS = 0.1
+        if place == "finalizer":
+            Finalizer()
+        else:
+            with contextlib.suppress(BaseException):
+                signal.raise_signal(signal.SIGUSR2)
+
+    job = executor.submit(make_counter(1, interrupt))
+    work(job, limit_seconds=120)
+    assert job.result() == 2
 
 
 def test_half_a_result_is_not_published(executor, started):

@@ -9,6 +9,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -35,6 +36,8 @@ REQUEUE_CODE = 144
 NO_REQUEUE_CODE = 145
 """The exit codes of a call that has got the notice, and is or is not to start again."""
 NOTICE: int = SlurmJobEnvironment._usr_sig()
+KILL_WAIT_SECONDS = 30.0
+"""The time that a requeued or cancelled call has to end by itself; SLURM's default."""
 _MAX_EXIT_SECONDS = 10
 _RANK_VARIABLES = {
     "num_tasks": "WORLD_SIZE",
@@ -95,6 +98,11 @@ class _Environment(SlurmJobEnvironment):
         signal.signal(NOTICE, handler.checkpoint_and_try_requeue)
 
     def _requeue(self, countdown: int) -> None:
+        # The exit may get lost: a bare `except:` catches it, and Python drops it inside a `__del__`.
+        # SLURM kills a job that has requeued itself, so the call must end in those cases too.
+        timer = threading.Timer(KILL_WAIT_SECONDS, os._exit, [REQUEUE_CODE])
+        timer.daemon = True
+        timer.start()
         sys.exit(REQUEUE_CODE)
 
 

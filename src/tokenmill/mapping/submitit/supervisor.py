@@ -22,7 +22,6 @@ __all__: list[str] = []
 
 _MIN_POLL_SECONDS = 0.01
 _MAX_POLL_SECONDS = 1.0
-_KILL_WAIT_SECONDS = 30.0  # SLURM's default
 _EARLY_SECONDS = 600.0  # as in submitit; SLURM's clock also counts the setup, and its notice may be early
 _MIN_TIMEOUT_SHARE = 0.7  # so that a short limit does not make a timeout of every notice
 _STEP_VARIABLES = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID")
@@ -148,7 +147,7 @@ class _Attempt:
 
     def _terminate(self) -> None:
         self._signal_group(signal.SIGTERM)
-        deadline = self._seconds + _KILL_WAIT_SECONDS
+        deadline = self._seconds + call.KILL_WAIT_SECONDS
         while self._code is None and self._seconds < deadline:
             self._poll()
 
