@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 import zipfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -205,6 +206,16 @@ def test_other_inputs_versions_and_results_are_reported(monkeypatch, caplog):
     ] * 2
     assert "numpy was 1.0" in caplog.text
     assert "inputs.text is not what the run has read" in caplog.text
+
+
+def test_an_edit_of_the_same_size_is_offered_as_the_cause():
+    mill("run mine.yaml --run-dir run")
+    assert "input may have changed" not in mill("repeat run --run-dir same").stdout
+    path = Path("in.txt")
+    path.write_text(path.read_text()[::-1])
+    later = time.time() + 10  # some file systems keep only whole seconds
+    os.utime(path, (later, later))
+    assert f"the original read it: {path.absolute()} was written again." in mill("repeat run").stdout
 
 
 def test_a_sentence_says_whether_the_weights_are_the_same(package):

@@ -1,6 +1,7 @@
 """Inputs that change between launches: reported if results depend on the old ones, else read again."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,18 @@ def test_old_results_are_not_taken_for_new_ones(
         assert words in caplog.text
     assert caplog.text.count("have changed") == 1, "what other jobs write is their own matter"
     assert written(run) == before
+
+
+def test_a_deleted_file_is_named_unless_the_whole_input_is_gone(text_folder, tmp_path, caplog):
+    recipe, run = make_recipe(text_folder), tmp_path / "run"
+    run_recipe(recipe, str(run), LocalExecutor())
+    (text_folder / "1.jsonl").unlink()
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert f"finished work is kept as it is: {text_folder}/1.jsonl is gone. " in caplog.text
+    caplog.clear()
+    shutil.rmtree(text_folder)
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert "changed" not in caplog.text
 
 
 def test_a_repaired_input_is_read_whole(text_folder: Path, tmp_path: Path) -> None:

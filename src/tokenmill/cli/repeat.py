@@ -24,9 +24,10 @@ from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.operations import repeating
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
-from tokenmill.run_folder.changes import describe_changes
+from tokenmill.run_folder.changes import describe_changes, find_input_changes
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_ancestors
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import read_records
@@ -151,6 +152,20 @@ def _list_runs_with_removals(*run_urls: str) -> list[str]:
     return sorted(url for url in runs if any(not record.get("origin") for record in read_records(url)))
 
 
+def _list_changed_inputs(run_url: str, new_url: str) -> list[str]:
+    """Describe the files that both runs have read, and that have changed or were copied in between."""
+    originals = folders_of(run_url)
+    changes = []
+    for name, folder in folders_of(new_url).items():
+        if name in originals and _list_paths(originals[name]) == _list_paths(folder):
+            changes += find_input_changes(originals[name], with_missing=True)
+    return list(dict.fromkeys(map(str, changes)))
+
+
+def _list_paths(folder: JobFolder) -> list[str]:
+    return [path for source in folder.sources.values() for path in source.paths]
+
+
 def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
     ports = repeating.compare_results(run_url, new_url)
 
@@ -161,7 +176,10 @@ def _show_comparison(run_url: str, new_url: str, output: Output) -> None:
         if rows:
             print_table(["result", "files", "different"], rows)
             print(*_judge_weights(ports, describe_changed_trainings(run_url)), sep="\n")
-            if any(port.different for port in ports) and (runs := _list_runs_with_removals(run_url, new_url)):
+            has_differences = any(port.different for port in ports)
+            if has_differences and (changes := _list_changed_inputs(run_url, new_url)):
+                print(f"The input may have changed since the original read it: {describe_changes(changes)}.")
+            if has_differences and (runs := _list_runs_with_removals(run_url, new_url)):
                 print(
                     f"Documents were removed from {', '.join(runs)}. A result that was made before a removal "
                     "may differ from one that was made after it."

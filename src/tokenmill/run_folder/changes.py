@@ -35,6 +35,7 @@ __all__ = [
 ]
 
 REWRITTEN = "was written again"
+_GONE = "is gone"
 KEPT_WORK = {"is_of_kept_work": True}
 """The ``extra`` of a logged warning that results are not those of the present files."""
 _PLAN = "plan.jsonl"
@@ -48,7 +49,7 @@ _log = logging.getLogger("tokenmill.driver")
 
 @dataclass(frozen=True)
 class InputChange:
-    """A file that is new or modified."""
+    """A file that is new, modified or gone."""
 
     url: str
     predicate: str
@@ -67,7 +68,11 @@ def changed_inputs(folder: JobFolder) -> list[str]:
 
 
 def find_input_changes(
-    folder: JobFolder, verified: Collection[str] = (), uncompared: Collection[str] = ()
+    folder: JobFolder,
+    verified: Collection[str] = (),
+    uncompared: Collection[str] = (),
+    *,
+    with_missing: bool = False,
 ) -> list[InputChange]:
     """As ``changed_inputs``, with typed changes; of ``verified`` inputs, only the ``uncompared`` files."""
     url = folder.at(_PLAN)
@@ -85,6 +90,8 @@ def find_input_changes(
         rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
         planned = {row[0]: version or str(row[2]) for row, version in rows}
         found = _changed(source, planned, folder)
+        if with_missing:
+            found += _find_missing(source, planned, folder.run_url)
         changes += [change for change in found if not is_verified or change.url in uncompared]
     return changes
 
@@ -111,6 +118,25 @@ def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list
     return changes
 
 
+def _find_missing(source: Source, planned: Collection[str], run_url: str) -> list[InputChange]:
+    """Return the planned files that an input no longer has, unless it has none at all.
+
+    People delete a whole input to free its space, but single files because they do not want their text.
+    """
+    if source.folder or any(map(needs_pin, source.paths)):  # ``pins`` reports the files of a server
+        return []
+    try:
+        if source.parts:
+            present = {file.url for file in input_files(source, "", run_url)}
+        else:
+            present = {file.url for path in source.paths for file in list_input(path)}
+    except InputError:  # the job reports it if it still needs them
+        return []
+    if not present:
+        return []
+    return [InputChange(url, _GONE) for url in planned if url not in present]
+
+
 def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:
     """Files of a path; no server is asked, since ``pins`` compares its listings with theirs."""
     return read_pin(run_url, path) if needs_pin(path) else list_input(path)
@@ -135,7 +161,10 @@ def warn_of_changes(
 
 def describe_kept_work(folder: JobFolder, verified: Collection[str], uncompared: Collection[str]) -> str:
     """Return the warning of ``warn_of_changes``; empty if there is none."""
-    if is_fresh(folder) or not (changes := find_input_changes(folder, verified, uncompared)):
+    if is_fresh(folder):
+        return ""
+    changes = find_input_changes(folder, verified, uncompared, with_missing=True)
+    if not changes:
         return ""
     return (
         f"job {folder.job.name}: inputs have changed since it was planned, and finished work is kept as it "
