@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -56,6 +57,25 @@ def test_a_deleted_file_is_named_unless_the_whole_input_is_gone(text_folder, tmp
     assert f"finished work is kept as it is: {text_folder}/1.jsonl is gone. " in caplog.text
     caplog.clear()
     shutil.rmtree(text_folder)
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert "changed" not in caplog.text
+
+
+def test_a_file_that_has_left_a_selection_is_not_gone(text_folder, tmp_path, caplog):
+    recipe, run = make_recipe(text_folder), tmp_path / "run"
+    recipe = replace(recipe, inputs=dict.fromkeys(recipe.inputs, (f"{text_folder}#first=2",)))
+    run_recipe(recipe, str(run), LocalExecutor())
+    (text_folder / "00.jsonl").write_text("a new file\n")
+    run_recipe(recipe, str(run), LocalExecutor())
+    assert "00.jsonl is new. " in caplog.text
+
+
+def test_a_pruned_checkpoint_is_not_reported(text_folder, tmp_path, caplog):
+    progress = tmp_path / "training/jobs/train-0123456789/progress"
+    shutil.copytree(text_folder, progress)
+    recipe, run = make_recipe(progress), tmp_path / "run"
+    run_recipe(recipe, str(run), LocalExecutor())
+    (progress / "1.jsonl").unlink()
     run_recipe(recipe, str(run), LocalExecutor())
     assert "changed" not in caplog.text
 

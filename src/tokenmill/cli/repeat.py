@@ -19,8 +19,10 @@ from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_o
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import parse_overrides
+from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.listing.cache import cached_listings
 from tokenmill.operations import repeating
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
@@ -156,9 +158,11 @@ def _list_changed_inputs(run_url: str, new_url: str) -> list[str]:
     """Describe the files that both runs have read, and that have changed or were copied in between."""
     originals = folders_of(run_url)
     changes = []
-    for name, folder in folders_of(new_url).items():
-        if name in originals and _list_paths(originals[name]) == _list_paths(folder):
-            changes += find_input_changes(originals[name], with_missing=True)
+    # The repetition has succeeded, so an input that has become unreadable since must not fail the command.
+    with cached_listings(), contextlib.suppress(InputError, StorageError):
+        for name, folder in folders_of(new_url).items():
+            if name in originals and _list_paths(originals[name]) == _list_paths(folder):
+                changes += find_input_changes(originals[name], with_missing=True)
     return list(dict.fromkeys(map(str, changes)))
 
 

@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import logging
 import math
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.locations import list_input, needs_pin, read_pin
 from tokenmill.listing.repositories import commit_of
+from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.graph import Node, content_key
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source
@@ -91,7 +93,7 @@ def find_input_changes(
         planned = {row[0]: version or str(row[2]) for row, version in rows}
         found = _changed(source, planned, folder)
         if with_missing:
-            found += _find_missing(source, planned, folder.run_url)
+            found += _find_missing(source, planned)
         changes += [change for change in found if not is_verified or change.url in uncompared]
     return changes
 
@@ -118,23 +120,19 @@ def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list
     return changes
 
 
-def _find_missing(source: Source, planned: Collection[str], run_url: str) -> list[InputChange]:
-    """Return the planned files that an input no longer has, unless it has none at all.
+def _find_missing(source: Source, planned: Collection[str]) -> list[InputChange]:
+    """Return the planned files of an input that were deleted, unless all of them were.
 
     People delete a whole input to free its space, but single files because they do not want their text.
     """
     if source.folder or any(map(needs_pin, source.paths)):  # ``pins`` reports the files of a server
         return []
-    try:
-        if source.parts:
-            present = {file.url for file in input_files(source, "", run_url)}
-        else:
-            present = {file.url for path in source.paths for file in list_input(path)}
-    except InputError:  # the job reports it if it still needs them
+    # Files in a job's folder are left out, since a training deletes its old checkpoints by itself.
+    urls = [url for url in planned if storage.is_local(url) and not parse_job_path(url)]
+    missing = [url for url in urls if not os.path.exists(url)]
+    if len(missing) == len(urls):
         return []
-    if not present:
-        return []
-    return [InputChange(url, _GONE) for url in planned if url not in present]
+    return [InputChange(url, _GONE) for url in missing]
 
 
 def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:
