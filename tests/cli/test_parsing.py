@@ -158,12 +158,12 @@ ACCEPTED = [
     ("loss a -o l.csv", "report a --metrics --output l.csv"),
     ("plot a --port 9000", "ui a --port 9000"),
     ("diff a b", "ui a b"),
+    ("inspect a --dropped", "inspect a"),
     ("info sft --json", "report runs/sft --json"),
 ]
 ANSWERED = [
-    ("evaluate a --tp 2", "evaluate a --gpus 2"),
     ("export a b --adapter", "export a b --format adapter"),
-    ("serve a --api-key secret --max-num-seqs 8", "serve a --api-key KEY --max-requests 8"),
+    ("serve a --api-key secret --prot 8", "serve a --api-key KEY --port 8"),
     ("serv --model a --api-key one secret", "serve --model a --api-key KEY"),
     ("serv --api-key secret a", "serve --api-key KEY a"),
     ("serve a --apikey=secret", "serve a --api-key KEY"),
@@ -173,7 +173,6 @@ ANSWERED = [
     ("chat a Hello --temp 1", "generate --chat a Hello --temperature 1"),
     ("export a -o m.safetensors", "export a m"),
     ("repeat a --out r.json", "repeat a --run-dir r"),
-    ("cancel --all", "cancel runs/sft"),
     ("show dpo", "recipes dpo"),
     ("stats", "status"),
     ("rnu a", "run a"),
@@ -181,17 +180,12 @@ ANSWERED = [
     ("gener a", "generate a"),
     ("resubmit a", "resume a"),
     ("train --data my-texts", "run own-model --data my-texts"),
-    (
-        "serve runs/sft --served-model-name mine --gpu-memory-utilization 0.8",
-        "serve runs/sft --served-model-name mine --cache-tokens 65536",
-    ),
-    ("quantize runs/sft", "export runs/sft model.gguf --quantization q8_0"),
-    ("merge runs/sft merged", "export runs/sft merged"),
+    ("finetune runs/sft/run.json --model a", "run sft --data runs/sft/run.json --model a"),
     ("upload me/my-model runs/sft", "export runs/sft hf://me/my-model"),
-    ("download HuggingFaceTB/SmolLM2-135M-Instruct", "generate HuggingFaceTB/SmolLM2-135M-Instruct Hello"),
     ("dedup my-texts", "run dedup --data my-texts"),
     ("cache", "gc runs --dry-run"),
-    ("site --probe", "site mine --probe"),
+    ("run sft runs/sft/run.json --model a", "run sft --data runs/sft/run.json --model a"),
+    ("du runs/sft", "gc runs/sft --dry-run"),
     ("export runs/sft out --step 20", "export runs/sft@20 out"),
     ("export runs/sft/ out --checkpoint 20", "export runs/sft@20 out"),
     ("export runs/sft out --checkpoint=step-000020", "export runs/sft@20 out"),
@@ -267,8 +261,7 @@ def test_a_guess_with_the_same_meaning_is_accepted(guess, meant):
         *ANSWERED,
         ("chat a --prompt Hello", "generate --chat a --prompt Hello"),
         ("generate a --temprature 1", "generate a --temperature 1"),
-        ("download a/b --repo-type dataset", "fetch hf://datasets/a/b data"),
-        ("logs --job train", "logs runs/sft --follow"),
+        ("logs", "logs runs/sft --follow"),
     ],
 )
 def test_another_guess_is_answered_with_a_whole_command(guess, answer):
@@ -425,11 +418,19 @@ def test_merge_points_to_a_section_on_averaging_that_exists():
         "gc a --job train",
         "chat a --step 2 --revision b",
         "quantize a --bits 4",
+        "cancel --all",
+        "resume --steps 100",
+        "export a --format hf",
+        "run sft gpt2 --lora",
+        "serve a --num-cpus 4",
+        "evaluate a --export r.csv",
+        "stats corpus.jsonl",
     ],
 )
 def test_no_command_is_offered_that_does_something_else(line):
     message = invoke(line, 2).stderr
     assert "Try `" not in message
+    assert "For example" not in message
     assert "secret" not in message
 
 
@@ -463,6 +464,16 @@ def test_an_adapter_is_offered_as_the_model_only_on_its_own_base(line, answer):
         ("show sft --dropped", "inspect RUN"),
         ("report a b", "ui RUN OTHER"),
         ("status a --config", "record RUN"),
+        ("evaluate --list-tasks", "`tokenmill tasks`"),
+        ("evaluate a --tp 2", "--gpus N"),
+        ("serve a --max-num-seqs 8", "--max-requests N"),
+        ("serve a --gpu-memory-utilization 0.8", "--cache-tokens N"),
+        ("quantize a", "--quantization TYPE"),
+        ("merge a b", "export RUN FOLDER"),
+        ("download a/b --repo-type dataset", "fetch SOURCE FOLDER"),
+        ("delete a", "delete its folder"),
+        ("check a", "verify RUN"),
+        ("srun python train.py", "submit -- COMMAND"),
     ],
 )
 def test_a_guess_without_an_equivalent_is_answered_with_the_way_to_do_it(line, way):
@@ -475,6 +486,6 @@ def test_the_meaning_of_n_is_stated():
     assert "not the number of answers" in invoke("generate a Hi -n 3").stderr
 
 
-@pytest.mark.parametrize("word", ["import", "detach", "tokenizer"])
+@pytest.mark.parametrize("word", ["import", "detach", "tokenizer", "remote", "halt", "doc"])
 def test_another_word_is_not_taken_for_a_typo(word):
     assert "Did you mean" not in invoke(f"{word} a", 2).stderr

@@ -230,7 +230,7 @@ REFUSED = {
     "rlhf --grad-accum 2": "--job sft",
     "sft --colour red --gpus many --no-packing": "(?s)3 flags.*--colour.*--no-packing.*not a count",
     "sft --epoch 2": r"did you mean --epochs 2\?",
-    "sft --wd-schedule linear": "similar name",
+    "sft --wd-schedule linear": "fix: `tokenmill run sft --help`",
     "sft --detatch": r"did you mean --detach\?",
     "sft --name mine": "--run-dir runs/NAME",
     "sft --dataset_text_field body": "--prompt-column NAME",
@@ -240,15 +240,17 @@ REFUSED = {
     "batch --jobs.answer.config.format openai --output-format parquet": "always JSON lines",
     "sft --nice 5": 'nice: "5"',
     "sft --gpus 6 --mem 60G": "--gpus 6 --mem 60G --nodes 2",
-    "sft --patience-steps 3": "similar name.*tokenmill fields sft sft",
+    "sft --patience-steps 3": "tokenmill fields sft sft",
+    "sft --use-dora": "fix: `tokenmill run sft --help`",
+    "dedup --exact": r"fields dedup JOB` all of a job \(signatures, ",
     "sft --extra-steps 4": "--steps TOTAL",
     "sft --freeze-layers 4": "optimizer.rules",
     "tokens --add-data a": "--data OLD NEW",
     "batch --choices a,b": "enum",
     "documents --min-words 9": "gopher_quality",
     "documents --redact-pii": "the blocks pii",
-    "dedup --column body": "something else: --text-column. ",
-    "sft --column b": "something else: .*--prompt-column",
+    "dedup --column body": "expected: .*--text-column",
+    "sft --column b": "expected: .*--prompt-column",
     "sft --job sft": "no flag changes",
     "llama-8b --epochs 2": "--steps N",
     "llama-8b --model gpt2": "run continue-pretraining",
@@ -510,6 +512,7 @@ def test_a_value_that_a_later_one_replaces_is_named():
 @pytest.mark.usefixtures("project")
 def test_wrong_usage_says_what_to_type():
     assert "--keep" in invoke("run own.yaml --colour red", 2)
+    Path("a.jsonl").touch()
     assert "tokenmill run own.yaml --data a.jsonl" in invoke("run own.yaml a.jsonl", 2)
     assert "--partition NAME" in invoke("run own.yaml --data a.jsonl --nodes 2", 1)
     assert "log file of sbatch" in invoke("run own.yaml --data a.jsonl -o slurm-%j.out", 2)

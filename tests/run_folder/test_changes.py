@@ -68,6 +68,7 @@ def test_a_file_that_has_left_a_selection_is_not_gone(text_folder, tmp_path, cap
     (text_folder / "00.jsonl").write_text("a new file\n")
     run_recipe(recipe, str(run), LocalExecutor())
     assert "00.jsonl is new. " in caplog.text
+    assert "is gone" not in caplog.text
 
 
 def test_a_pruned_checkpoint_is_not_reported(text_folder, tmp_path, caplog):

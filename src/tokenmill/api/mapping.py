@@ -1,6 +1,5 @@
 """The steps of a map, for ``tokenmill.map`` and ``tokenmill map``: load it, run it, read its outcomes."""
 
-import difflib
 import os
 import shlex
 import sys
@@ -34,6 +33,7 @@ from tokenmill.api.placement import (
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.base.environment import variable, variables
 from tokenmill.config import yaml_values
+from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver_lock import OutdatedPlanError, find_idle_epoch
@@ -206,12 +206,12 @@ def _check_flag(flag: TypedFlag, own: Sequence[str]) -> None:
     if find_standard_name(flag.name.replace("_", "-")) in RESOURCE_OPTIONS:
         return
     known = [name.lstrip("-").replace("-", "_") for name in (*own, *RESOURCE_OPTIONS)]
-    near = difflib.get_close_matches(flag.name, known, 1, 0.85)
+    near = correct_typo(flag.name, known)
     raise ConfigError(
         f"there is no option {flag.name!r}",
         where="tokenmill.map",
         expected='resources as for sbatch, such as time="1:00:00", mem="4G", ntasks=64 or cpus_per_task=2',
-        fix=f"did you mean {near[0]}?" if near else "help(tokenmill.map) describes the other options",
+        fix=f"did you mean {near}?" if near else "help(tokenmill.map) describes the other options",
         tag="unknown_flag",
     )
 

@@ -1,6 +1,5 @@
 """The steps of ``tokenmill submit -- COMMAND``: make a recipe of one script job, and run it."""
 
-import difflib
 import hashlib
 import os
 import re
@@ -20,6 +19,7 @@ from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.config import yaml_values
+from tokenmill.config.typos import correct_typo
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import site_folders
@@ -194,7 +194,7 @@ def _name_flag(flag: TypedFlag) -> str:
         fix = "tokenmill map 'COMMAND {}' ::: 1 2 3"
     elif flag.name.replace("_", "-") == "nproc-per-node":
         fix = "--gpus-per-node N starts one process for each GPU; on CPUs, --ntasks-per-node N"
-    elif near := difflib.get_close_matches(flag.name, known, 1, 0.85):
-        fix = f"did you mean --{near[0]}?"
+    elif near := correct_typo(flag.name, known):
+        fix = f"did you mean --{near}?"
     expected = ", ".join(f"--{name}" for name in known)
     raise ConfigError(f"submit has no option {flag.option}", expected=expected, fix=fix, tag="unknown_flag")

@@ -28,7 +28,7 @@ from tokenmill.api.stream_encoding import adapt_streams
 from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import use_utf8
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
-from tokenmill.cli.parsing.other_commands import advise_command, correct_typo, translate_command
+from tokenmill.cli.parsing.other_commands import advise_command, correct_command, translate_command
 from tokenmill.cli.parsing.words import suggest
 from tokenmill.config.values import missing_package
 from tokenmill.errors import TokenmillError
@@ -146,7 +146,7 @@ class _LazyGroup(TyperGroup):
                 return self.resolve_command(ctx, [*args[1:], "--help"])
             if advice := advise_command(args):
                 refuse_usage(ctx, f"No such command {name!r}. {advice}")
-            if near := correct_typo(name, COMMANDS):
+            if near := correct_command(name, COMMANDS):
                 meant = suggest([near, *args[1:]])
                 refuse_usage(ctx, f"No such command {name!r}. Did you mean {near!r}? {meant}")
             if not name.startswith("-"):

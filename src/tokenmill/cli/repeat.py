@@ -158,10 +158,12 @@ def _list_changed_inputs(run_url: str, new_url: str) -> list[str]:
     """Describe the files that both runs have read, and that have changed or were copied in between."""
     originals = folders_of(run_url)
     changes = []
-    # The repetition has succeeded, so an input that has become unreadable since must not fail the command.
-    with cached_listings(), contextlib.suppress(InputError, StorageError):
+    with cached_listings():
         for name, folder in folders_of(new_url).items():
-            if name in originals and _list_paths(originals[name]) == _list_paths(folder):
+            if name not in originals or _list_paths(originals[name]) != _list_paths(folder):
+                continue
+            # The repetition has succeeded, so an input that has become unreadable must not fail the command.
+            with contextlib.suppress(InputError, StorageError):
                 changes += find_input_changes(originals[name], with_missing=True)
     return list(dict.fromkeys(map(str, changes)))
 

@@ -4,6 +4,7 @@
                                                  └── custom: a user's class, by its dotted name
 
 ``differences`` compares two configs, and ``allowed_code`` lists the modules that a checkpoint may import.
+``typos`` corrects a misspelt flag or command.
 Workers need only ``values``, which starts faster because it does not import the YAML parser.
 """
 

@@ -102,16 +102,6 @@ def nearest(word: str, known: Iterable[str]) -> str:
     return f"did you mean {' or '.join(repr(name) for name in close)}?" if close else ""
 
 
-def is_opposite(option: str, other: str) -> bool:
-    """Return whether two similar options differ by a word that reverses the meaning, and so by no typo.
-
-    >>> is_opposite("--no-public", "--public"), is_opposite("--min-tokens", "--max-tokens")
-    (True, True)
-    """
-    differing = set(option.split("-")) ^ set(other.split("-"))
-    return "no" in differing or {"min", "max"} <= differing
-
-
 def unknown(what: str, word: str, known: Iterable[str], where: object) -> ConfigError:
     """Make the error for a name that is not one of the known names."""
     names = sorted(known)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill.config import yaml_values
+from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.sites.site import Site, build_site
@@ -96,7 +97,7 @@ _SHORTHANDS = {
     "qlora": "sft --qlora",
     "kto orpo simpo ipo": "dpo --loss-type {name}",
     "rloo": "verifiable-rewards --method rloo",
-    "pretrain pretraining": "own-model",
+    "pretrain pre-train pretraining": "own-model",
     "crawl commoncrawl common-crawl": "web",
     "generate infer inference": "batch",
 }
@@ -489,12 +490,22 @@ def find_recipe(name: str) -> str:
             if name in names.split():
                 fix = f"tokenmill run {arguments.format(name=name)}"
                 raise ConfigError(error.what, where=error.where, fix=fix) from None
-        advice = error.fix
+        advice = _name_meant_recipes(Path(name).stem if is_path(name) else name)
         if is_path(name):
-            near = yaml_values.nearest(Path(name).stem, list_recipes())
-            advice = f"{advice}, or {near}" if near else f"{advice};"
+            advice = f"{error.fix}, or {advice}" if advice else f"{error.fix};"
         fix = f"{advice} `tokenmill recipes` lists the shipped recipes".lstrip()
         raise ConfigError(error.what, where=error.where, expected=error.expected, fix=fix) from None
+
+
+def _name_meant_recipes(typed: str) -> str:
+    """Return a hint with the recipes that a word misspells or is a part of; empty if there are none."""
+    names = list_recipes()
+    if meant := correct_typo(typed, names):
+        return f"did you mean {meant!r}?"
+    # A name that is only similar does other work, as with extract and export.
+    word = typed.lower().replace("_", "-").partition("-")[0]
+    related = [name for name in names if any(part.startswith(word) for part in name.split("-"))]
+    return yaml_values.nearest(typed, related)
 
 
 def locate_site(name: str) -> Place:

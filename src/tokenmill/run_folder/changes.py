@@ -129,10 +129,19 @@ def _find_missing(source: Source, planned: Collection[str]) -> list[InputChange]
         return []
     # Files in a job's folder are left out, since a training deletes its old checkpoints by itself.
     urls = [url for url in planned if storage.is_local(url) and not parse_job_path(url)]
-    missing = [url for url in urls if not os.path.exists(url)]
+    missing = [url for url in urls if _is_deleted(url)]
     if len(missing) == len(urls):
         return []
     return [InputChange(url, _GONE) for url in missing]
+
+
+def _is_deleted(path: str) -> bool:
+    """Return whether a file is gone; one that is only out of reach, as on a stale mount, is not."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def _files_of(path: str, run_url: str) -> list[storage.FileInfo]:

@@ -111,6 +111,7 @@ EQUIVALENTS = {
     ("export", "--adapter-only --lora-only"): Equivalent("--format adapter"),
     ("export", "--repo-id --hub-model-id"): Equivalent("--output hf://{}", r"(?:hf://)?(\w[\w.-]*/[\w.-]+)"),
     ("status", "--me --all -a"): Equivalent(note="All runs in the folder are listed."),
+    ("inspect", "--dropped --rejected"): Equivalent(note="Dropped documents are shown next to kept ones."),
     ("report", "--format"): Equivalent("--csv", "csv"),
     ("ui", "--host"): Equivalent(value=r"localhost|127\.0\.0\.1", note="The page is always on localhost."),
     ("ui", "--no-browser"): Equivalent(note="The command only prints the address."),

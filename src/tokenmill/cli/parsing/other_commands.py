@@ -1,22 +1,21 @@
 """The commands of SLURM, TRL, lm-eval, vLLM, Ollama and the Hub's client, and what does their work here."""
 
-import difflib
 import itertools
 import os
 import re
 import shutil
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.cli.parsing.vocabulary import AVERAGING, BRANCHING, REPEATING, Advice
 from tokenmill.cli.parsing.words import suggest
+from tokenmill.config.typos import correct_typo
 from tokenmill.errors import TokenmillError
 
 __all__: list[str] = []
 
-_MIN_TYPO_SIMILARITY = 0.65
-"""It admits two swapped letters in a command of three."""
+_MIN_ABBREVIATION = 5
+"""Shorter beginnings of a command are other words, such as doc and data."""
 SAME_COMMANDS = {
     "evaluate": ("eval", "evaluation", "benchmark"),
     "evaluate tasks": ("tasks", "benchmarks"),
@@ -39,43 +38,52 @@ SAME_COMMANDS = {
 }
 """A command -> the words that mean the same, and are accepted in its place."""
 _SHOWING = "show info stats results summary"
+_TUNING = "finetune fine-tune tune"
 _ADVICE = {
-    "train pretrain": Advice(
-        "`own-model` trains a model from scratch, and `sft` fine-tunes one.",
-        "run own-model --data <my-texts> ...",
+    "train training pretrain": Advice(
+        "The recipe `own-model` trains a model from scratch, and `sft` fine-tunes one.",
+        "run own-model --data <TEXTS> ...",
     ),
-    "finetune fine-tune tune": Advice("", "run sft --model <MODEL> --data <chats.jsonl> ..."),
-    "dedup deduplicate": Advice("", "run dedup --data <corpus.jsonl> ..."),
+    _TUNING: Advice("", "run sft --model <MODEL> --data <ROWS> ..."),
+    "dedup deduplicate": Advice("", "run dedup --data <DOCUMENTS> ..."),
     "filter": Advice(
-        "This is a step of the data recipes. Copy one, delete the jobs that you do not need, and run it.",
-        "recipes own-model --copy mine.yaml",
+        "Filters are blocks of the data recipes, such as `web` and `documents`. "
+        "To choose among them, edit a copy: `tokenmill recipes NAME --copy mine.yaml`."
     ),
     "quantize": Advice(
-        "`export` writes a quantized model, and the recipe `quantize` compares methods.",
-        "export <MODEL> <model.gguf> --quantization q8_0",
+        "`tokenmill export MODEL FILE.gguf --quantization TYPE` writes a quantized model; its --help lists "
+        "the types. The recipe `quantize` compares methods."
     ),
     "merge": Advice(
         f"{AVERAGING} For LoRA, the recipe `merge-adapter` takes a separate adapter, "
-        "and `export` writes a run's merged model.",
-        "export <RUN> <merged>",
+        "and `tokenmill export RUN FOLDER` writes a run's merged model."
     ),
     "download pull": Advice(
-        "A model is downloaded when it is first used, and `fetch` copies a data set.",
-        "generate <OWNER/NAME> Hello",
+        "A model is downloaded when it is first used. `tokenmill fetch SOURCE FOLDER` copies a data set, "
+        "such as hf://datasets/OWNER/NAME."
     ),
-    "prune rm delete": Advice(
-        "`gc` deletes the files that a run no longer needs; --dry-run only lists them.", "gc <runs> --dry-run"
+    "rm delete": Advice(
+        "To delete a whole run, stop it and delete its folder. `tokenmill gc RUN` deletes only the files "
+        "that a run no longer needs, and `tokenmill remove --help` shows how to delete documents."
     ),
-    "cache du size": Advice("`gc` shows the sizes of runs and caches.", "gc runs --dry-run"),
+    "prune": Advice("`gc` deletes the files that a run no longer needs.", "gc <runs> ..."),
+    "cache du size": Advice("`gc --dry-run` shows the sizes of runs and caches.", "gc <runs> --dry-run"),
     "tensorboard": Advice("", "ui <runs> ..."),
-    "continue restart retry requeue resubmit": Advice("", "resume <RUN> ..."),
+    "continue retry requeue resubmit": Advice("", "resume <RUN> ..."),
+    "restart": Advice(f"`tokenmill resume RUN` continues a run where it has stopped. {REPEATING}"),
     _SHOWING: Advice("`report RUN` shows the results of a run, and `status` lists the runs.", "status"),
-    "recipe": Advice("", "recipes <sft>"),
-    "init new": Advice("Begin with a copy of a recipe.", "recipes own-model --copy mine.yaml"),
-    "estimate validate": Advice("", "plan <RECIPE> ..."),
-    "srun launch start": Advice("", "run <RECIPE> ..."),
-    "sinfo": Advice("A site file describes your cluster.", "site mine --probe"),
-    "env check": Advice("", "doctor"),
+    "recipe": Advice("", "recipes <NAME> ..."),
+    "init new": Advice("Begin with a copy of a recipe: `tokenmill recipes NAME --copy mine.yaml`."),
+    "estimate": Advice("", "plan <RECIPE> ..."),
+    "check validate": Advice(
+        "`tokenmill verify RUN` checks the files of a run, `tokenmill plan RECIPE` a recipe, "
+        "and `tokenmill doctor` the machine."
+    ),
+    "srun launch start": Advice(
+        "`tokenmill run RECIPE` starts a recipe, and `tokenmill submit -- COMMAND` your own script."
+    ),
+    "sinfo": Advice("`tokenmill site NAME --probe` writes the partitions of your cluster into a site file."),
+    "env": Advice("`tokenmill record RUN` shows the packages of a run, and `doctor` tests the machine."),
     "version": Advice("", "--version"),
     "rerun redo replay": Advice(REPEATING),
     "cp copy clone fork branch": Advice(BRANCHING),
@@ -152,20 +160,18 @@ def advise_command(words: Sequence[str]) -> str:
     name, *rest = words
     arguments, options = _split_arguments(rest)
     if name in ("push", "upload"):
-        return suggest(_build_upload(name, arguments), is_example=bool(options or arguments[2:]))
-    if name == "download" and arguments and re.search(r"://|--repo.type[ =]dataset", " ".join(rest)):
-        source = arguments[0] if "://" in arguments[0] else f"hf://datasets/{arguments[0]}"
-        return suggest(["fetch", source, "data"], is_example=True)
-    if name in ("quantize", "merge", "download", "pull") and options[:1] == ["--model"]:
-        arguments = [*options[1:2], *arguments]
-        options = options[2:]
+        if options or arguments[2:]:
+            return "`tokenmill export MODEL hf://OWNER/NAME` uploads a model; its --help lists the options."
+        return suggest(_build_upload(name, arguments))
     if name in _SHOWING.split() and arguments and arguments[0] in list_recipes():
         name = "recipe"
     if name == "perplexity" and (arguments or {"-m", "--model"} & set(options)):  # else it is the recipe
         return suggest(["evaluate", *rest, "--tasks", "perplexity"])
     if name == "train" and "--model" in options:
         name = "finetune"
-    if name == "train" and arguments and arguments[0] in list_recipes():
+    if name in _TUNING.split() and arguments and os.path.isfile(arguments[0]):  # it is not the model
+        options = ["--data", arguments.pop(0), *options]
+    if name in ("train", "start", "launch") and arguments and arguments[0] in list_recipes():
         return suggest(["run", *rest])
     if advice := _look_up_advice(name, arguments, options):
         return advice
@@ -175,25 +181,19 @@ def advise_command(words: Sequence[str]) -> str:
 def _look_up_advice(name: str, arguments: Sequence[str], options: Sequence[str]) -> str:
     for names, advice in _ADVICE.items():
         if name in names.split():
-            if not advice.words:
-                return advice.reason
             offered = _fill(advice.words, arguments, options)
-            drops_words = not {*arguments, *options} <= set(offered)
-            return f"{advice.reason} {suggest(offered, is_example=drops_words)}".lstrip()
+            if not offered or not {*arguments, *options} <= set(offered):
+                return advice.reason  # a command without some of the typed words would do something else
+            return f"{advice.reason} {suggest(offered)}".lstrip()
     return ""
 
 
-def correct_typo(name: str, commands: Iterable[str]) -> str:
-    """Return the command that a word misspells or abbreviates; empty if there is none.
-
-    A word that differs in more than one letter has another meaning, such as import and report.
-    """
-    for command in difflib.get_close_matches(name, commands, cutoff=_MIN_TYPO_SIMILARITY):
-        extra = Counter(name) - Counter(command)
-        missing = Counter(command) - Counter(name)
-        if command.startswith(name) or max(extra.total(), missing.total()) <= 1:
-            return command
-    return ""
+def correct_command(name: str, commands: Collection[str]) -> str:
+    """Return the command that a word misspells or abbreviates; empty if there is none."""
+    longer = [command for command in commands if command.startswith(name)]
+    if len(longer) == 1 and len(name) >= _MIN_ABBREVIATION:
+        return longer[0]
+    return correct_typo(name, commands)
 
 
 def _names_model(words: list[str]) -> bool:

@@ -52,7 +52,7 @@ EXAMPLES = {
     "gc": "gc runs --dry-run",
 }
 
-OUTPUT_NAMES = ("--output", "-o", "--out", "--output-dir", "--output-path")
+OUTPUT_NAMES = ("--output", "-o", "--out", "--output-dir", "--out-dir", "--output-path")
 _MODEL = ("--model", "-m", "--model-name-or-path", "--model-path", "--checkpoint")
 ARGUMENT_NAMES = {
     "model": _MODEL,
@@ -82,7 +82,7 @@ OPTION_NAMES = {
     "--output": (*OUTPUT_NAMES, "--output-file"),
     "--max-new-tokens": ("--max-tokens", "--max-gen-toks", "--num-predict", "--n-predict"),
     "--context": ("--max-model-len", "--max-length", "--ctx-size", "--num-ctx"),
-    "--tp": ("--tensor-parallel-size", "-tp"),
+    "--tp": ("--tensor-parallel-size", "--tensor-parallel", "-tp"),
     "--temperature": ("--temp",),
     "--repetition-penalty": ("--repeat-penalty",),
     "--system": ("--system-prompt", "-sys"),
@@ -93,7 +93,7 @@ OPTION_NAMES = {
     "--cache-dtype": ("--kv-cache-dtype",),
     "--draft": ("--speculative-model",),
     "--draft-tokens": ("--num-speculative-tokens",),
-    "--endpoint": ("--base-url",),
+    "--endpoint": ("--base-url", "--endpoint-url"),
     "--include": ("--include-path",),
     "--allow-code": ("--confirm-run-unsafe-code",),
     "--time": ("-t",),
@@ -140,11 +140,11 @@ OPTION_ADVICE = {
     (_MODEL_COMMANDS, "--lora --adapter --peft --lora-modules"): ADAPTER_ADVICE,
     (_MODEL_COMMANDS, "--revision"): Advice("Add it to the model's name, as in OWNER/NAME@REVISION."),
     ("generate chat serve", "--gpu-memory-utilization"): Advice(
-        "The KV cache takes the free GPU memory, unless you limit it in tokens.", "--cache-tokens 65536"
+        "The KV cache takes the free GPU memory, unless you limit it with --cache-tokens N."
     ),
     ("generate chat", "--do-sample"): Advice("A temperature turns sampling on.", "--temperature 0.8", True),
     ("serve", "--parallel -np --max-num-seqs"): Advice(
-        "You can limit the open requests.", "--max-requests {}"
+        "Batches are formed automatically. --max-requests N limits the open requests."
     ),
     ("serve", "--max-tokens --max-new-tokens --temperature --top-p --top-k --seed"): Advice(
         "Clients choose this in each request."
@@ -154,8 +154,8 @@ OPTION_ADVICE = {
         "Other users can read a command line, so the key goes into a file.", "--api-key-file api_key"
     ),
     ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
-    ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model.", "--gpus {}"),
-    ("serve", "--data-parallel-size"): Advice("A server splits one model over its GPUs.", "--gpus {}"),
+    ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model; --gpus N uses N."),
+    ("serve", "--data-parallel-size"): Advice("A server splits one model over the GPUs of --gpus N."),
     ("evaluate", "--dtype"): Advice("Choose auto, float32 or bfloat16."),
     ("evaluate", "--quantization --quantize --weights"): Advice("Choose int8, int4 or nf4."),
     ("evaluate", "--metric --metrics"): Advice(
@@ -169,9 +169,7 @@ OPTION_ADVICE = {
     ("report", "--dropped --rejected"): Advice(
         "`tokenmill inspect RUN` shows the dropped documents with their reasons.", is_flag=True
     ),
-    ("inspect", "--dropped --rejected"): Advice(
-        "The page shows the dropped documents next to the kept ones.", is_flag=True, is_needless=True
-    ),
+    ("evaluate", "--list --list-tasks"): Advice("`tokenmill tasks` lists the benchmarks.", is_flag=True),
     ("inspect", "--output -o"): Advice(
         "The page is the run's inspect.html. All dropped documents are in each job's output `rejected`."
     ),

@@ -1,6 +1,5 @@
 """The words of one command, rewritten with the names that the command declares."""
 
-import difflib
 import json
 import os
 import re
@@ -25,13 +24,11 @@ from tokenmill.cli.parsing.vocabulary import (
     STEP_OPTION,
     Advice,
 )
-from tokenmill.config.values import is_opposite
+from tokenmill.config.typos import correct_typo
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
 
-_MIN_TYPO_SIMILARITY = 0.8
-"""Below it, a similar name usually has another meaning, such as --model and --nodes."""
 _FORMATS = {"json": ["--json"], "table": [], "text": []}
 _KEY_NAME = r"(?:api.?keys?|(?:hf.|hub.|use.auth.)?token)"
 _SECRET_OPTION = re.compile(rf"--?{_KEY_NAME}")
@@ -85,10 +82,10 @@ def _find_own_names(parameters: Sequence[Any]) -> dict[str, Any]:
     return {name: each for each in options for name in (*each.opts, *each.secondary_opts)}
 
 
-def suggest(words: Iterable[str], *, is_example: bool = False) -> str:
+def suggest(words: Iterable[str]) -> str:
     """Return the sentence that offers a command, with a placeholder for any key.
 
-    Unless it ``is_example``, the command must do what the user has typed.
+    The command must do what the user has typed.
     """
     shown = ["tokenmill"]
     is_secret = False
@@ -101,8 +98,7 @@ def suggest(words: Iterable[str], *, is_example: bool = False) -> str:
             is_secret = False
         elif not _is_further_key(word, shown):
             shown.append(_SECRET_SETTING.sub(r"\1KEY", word))
-    opening = "For example:" if is_example else "Try"
-    return f"{opening} `{shlex.join(shown)}`."
+    return f"Try `{shlex.join(shown)}`."
 
 
 def _is_further_key(word: str, before: Sequence[str]) -> bool:
@@ -127,6 +123,7 @@ class CommandLine:
         take: Callable[[list[str]], bool] = lambda _: False,
     ) -> None:
         self._take = take
+        self._has_words = bool(words)
         self._command = command
         self._arguments = [each for each in parameters if is_argument(each)]
         self._own = _find_own_names(parameters)
@@ -334,18 +331,19 @@ class CommandLine:
         return [*options, "--", *values] if any(map(_is_option, values)) else [*values, *options]
 
     def explain_arguments(self) -> str:
-        """Return what is wrong with the arguments, if anything, with an example."""
-        example = f" For example: `tokenmill {EXAMPLES.get(self._command, self._command)}`."
+        """Return what is wrong with the arguments, if anything."""
         for item in self._items:
             if item.value is None and _takes_value(item.parameter):
                 return f"Option {item.name!r} requires an argument."
         for index, argument in enumerate(self._arguments):
-            name = argument.metavar or argument.name.upper()
             items = self._find_items(argument)
             if items[1:] and argument.nargs != -1:
-                return f"{items[-1].name} is given twice, but this command takes only one.{example}"
+                return f"{items[-1].name} is given twice, but this command takes only one."
             if not items and (argument.required or any(map(self._find_items, self._arguments[index:]))):
-                return f"Missing argument {name!r}.{example}"
+                name = argument.metavar or argument.name.upper()
+                if self._has_words:  # an example would drop the typed words, and add others
+                    return f"Missing argument {name!r}. Add it to the command."
+                return f"Missing argument {name!r}. For example: `tokenmill {EXAMPLES[self._command]}`."
         return ""
 
     def has_unknown_options(self) -> bool:
@@ -383,9 +381,7 @@ class CommandLine:
             is_known = find_equivalents(self._command, item.name.replace("_", "-"))
             problem = "Unsupported value of" if is_known else "No such option:"
             lines.append(f"{problem} {item.name}. {advice.reason}")
-        if not words and any(each.required for each in self._arguments):
-            lines.append(f"For example: `tokenmill {EXAMPLES[self._command]}`.")
-        elif is_same:
+        if is_same:
             lines.append(suggest([*command.split(), *words]))
         return "\n".join(lines)
 
@@ -419,10 +415,9 @@ class CommandLine:
         if find_equivalents(self._command, name):
             return Advice("Nothing here has that meaning.")
         value = "" if item.value is None else "{}"
-        names = [known.removeprefix("--") for known in self._known if known.startswith("--")]
-        names = [known for known in names if not is_opposite(name, known)]
-        if near := difflib.get_close_matches(name.lstrip("-"), names, 1, _MIN_TYPO_SIMILARITY):
-            return Advice(f"Did you mean --{near[0]}?", f"--{near[0]} {value}")
+        names = [known for known in self._known if known.startswith("--")]
+        if near := correct_typo(name, names):
+            return Advice(f"Did you mean {near}?", f"{near} {value}")
         return Advice(f"`tokenmill {self._command} --help` lists the options.")
 
     def _find_advice(self, name: str) -> Advice | None:

@@ -5,7 +5,6 @@ standard option, or a key of ``--set``.
 """
 
 import contextlib
-import difflib
 import os
 import re
 import shlex
@@ -14,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.config import yaml_values
-from tokenmill.config.values import is_opposite
+from tokenmill.config.typos import correct_typo
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.built_in import describe_built_in
@@ -70,7 +69,7 @@ _OWN_NAMES = {
     "tokenizer-model": "tokenizer",
 }
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
-_LATER_ALIASES = ("ngram", "scheduler")
+_LATER_ALIASES = ("ngram", "scheduler", "keep-last")
 """In earlier releases these flags set a user's key of that name, so such a key prevails."""
 _OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
@@ -462,21 +461,17 @@ class _Translator:
                 known += [f"--{each}" for each in (standard, *option.aliases.split())]
         keys = {f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3} - set(known)
         known += keys
-        # Only a slip of the finger is corrected. A name that is merely similar has another meaning,
-        # and so has one with a further word: --wd-schedule is not --schedule.
-        known = [each for each in known if not set(each[2:].split("-")) < set(name.split("-"))]
-        known = [each for each in known if not is_opposite(name, each)]
-        near = difflib.get_close_matches(f"--{name}", set(known) - {f"--{name}"}, 1, 0.85)
-        if near and near[0] in keys and not self._is_unique_key(near[0], flag):
-            near = []  # the corrected command would be refused too
+        near = correct_typo(f"--{name}", known)
+        if near in keys and not self._is_unique_key(near, flag):
+            near = ""  # the corrected command would be refused too
         fix = find_advice(name, " ".join(flag.words)) or find_hint(name)
         if name == "dependency":
             self.corrections[flag] = []
         if name == "epochs" and self.outline.select_jobs("size"):
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
         if not fix and near:
-            self.corrections[flag] = [near[0], *flag.words]
-            fix = f"did you mean {replace(flag, name=near[0].lstrip('-'))}?"
+            self.corrections[flag] = [near, *flag.words]
+            fix = f"did you mean {replace(flag, name=near.lstrip('-'))}?"
         usual = [each for each in list_flags(self.outline) if each[2:] not in RESOURCE_OPTIONS]
         recipe = self.outline.values.mapping.get("name")
         shown = flag.option
@@ -489,7 +484,7 @@ class _Translator:
             f"the recipe {recipe} has no option {shown}",
             where=shown,  # without the value, which may be a secret
             expected="" if fix else ", ".join([*usual, "or a resource such as gpus, mem and time"]),
-            fix=fix or self._point_to_similar(name),
+            fix=fix or self._point_to_listings(),
             tag="unknown_flag",
         )
 
@@ -501,31 +496,14 @@ class _Translator:
             return False
         return True
 
-    def _point_to_similar(self, name: str) -> str:
-        """Return the options that resemble an unknown flag, and the commands that list all."""
-        job = next(iter(self.outline.select_jobs("training") or self.outline.jobs), "JOB")
+    def _point_to_listings(self) -> str:
+        """Return the commands that list the options. One with a similar name may mean something else."""
+        jobs = list(self.outline.select_jobs("training") or self.outline.jobs)
         recipe = shlex.quote(self.recipe or str(self.outline.values.mapping.get("name")))
-        listings = (
-            f"`tokenmill run {recipe} --help` lists the usual options, and "
-            f"`tokenmill fields {recipe} {job}` all of that job"
-        )
-        words = set(name.split("-"))
-        longer_flags = [flag for flag in list_flags(self.outline) if words < set(flag[2:].split("-"))]
-        similar = ", ".join(longer_flags or self._list_similar_keys(name))
-        if not similar:
-            return listings
-        return f"options with a similar name, which may mean something else: {similar}. {listings}"
-
-    def _list_similar_keys(self, name: str) -> list[str]:
-        """Return ``--set`` for each of the keys that share most words with an unknown flag."""
-        words = set(name.split("-")) - {"max", "min", "num", "no", "use", "per"}
-        shared = {
-            path: len(words.intersection(path[-1].split("_")))
-            for path in self.outline.keys
-            if path[2:3] == ("config",) and path[3:]
-        }
-        paths = sorted(filter(shared.get, shared), key=lambda path: (-shared[path], len(path)))[:3]
-        return [f"--set {'.'.join(path)}=VALUE" for path in paths]
+        usual = f"`tokenmill run {recipe} --help` lists the usual options"
+        if len(jobs) == 1:
+            return f"{usual}, and `tokenmill fields {recipe} {jobs[0]}` all of that job"
+        return f"{usual}, and `tokenmill fields {recipe} JOB` all of a job ({', '.join(jobs)})"
 
 
 def _is_advised_against(name: str, path: yaml_values.Path) -> bool:

@@ -157,7 +157,10 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         is_for_all=True,
     ),
     "save-total-limit": StandardOption(
-        "N", "Newest checkpoints to keep.", "pretraining:keep_checkpoints training:keep_checkpoints"
+        "N",
+        "Newest checkpoints to keep.",
+        "pretraining:keep_checkpoints training:keep_checkpoints",
+        "keep-last",
     ),
     "keep-steps": StandardOption(
         "N",
