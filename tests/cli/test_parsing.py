@@ -162,7 +162,6 @@ ACCEPTED = [
     ("info sft --json", "report runs/sft --json"),
 ]
 ANSWERED = [
-    ("export a b --adapter", "export a b --format adapter"),
     ("serve a --api-key secret --prot 8", "serve a --api-key KEY --port 8"),
     ("serv --model a --api-key one secret", "serve --model a --api-key KEY"),
     ("serv --api-key secret a", "serve --api-key KEY a"),
@@ -179,12 +178,11 @@ ANSWERED = [
     ("plam a", "plan a"),
     ("gener a", "generate a"),
     ("resubmit a", "resume a"),
-    ("train --data my-texts", "run own-model --data my-texts"),
-    ("finetune runs/sft/run.json --model a", "run sft --data runs/sft/run.json --model a"),
+    ("train tiny.yaml --dry-run", "run tiny.yaml --dry-run"),
+    ("finetune --model a --data b", "run sft --model a --data b"),
     ("upload me/my-model runs/sft", "export runs/sft hf://me/my-model"),
     ("dedup my-texts", "run dedup --data my-texts"),
     ("cache", "gc runs --dry-run"),
-    ("run sft runs/sft/run.json --model a", "run sft --data runs/sft/run.json --model a"),
     ("du runs/sft", "gc runs/sft --dry-run"),
     ("export runs/sft out --step 20", "export runs/sft@20 out"),
     ("export runs/sft/ out --checkpoint 20", "export runs/sft@20 out"),
@@ -278,7 +276,7 @@ def test_every_example_and_every_advice_parses():
         assert f"tokenmill {example}\n" in invoke(f"{name} -h").stdout
         parse(example)
     offers = [names for names, advice in other_commands._ADVICE.items() if advice.words]
-    lines = [names.split()[0] for names in offers if names != "version"]
+    lines = [names.split()[0] for names in offers]
     for (commands, options), advice in vocabulary.OPTION_ADVICE.items():
         for name in commands.split():
             arguments = "a b" if name == "export" and advice.is_flag else "a"
@@ -472,6 +470,12 @@ def test_an_adapter_is_offered_as_the_model_only_on_its_own_base(line, answer):
         ("merge a b", "export RUN FOLDER"),
         ("download a/b --repo-type dataset", "fetch SOURCE FOLDER"),
         ("delete a", "delete its folder"),
+        ("train --data my-texts", "from scratch"),
+        ("finetune a.jsonl", "--model on --data"),
+        ("prune a", "--dry-run"),
+        ("export a m.gguf --lora", "--format adapter"),
+        ("export a --push-to-hub", "hf://OWNER/NAME"),
+        ("generate a Hi --do-sample false", "--temperature"),
         ("check a", "verify RUN"),
         ("srun python train.py", "submit -- COMMAND"),
     ],

@@ -18,7 +18,9 @@ from tokenmill.errors import ConfigError
         ("--lora-ramk", "--lora-rank"),
         ("--stepss", "--steps"),
         ("--gpu", "--gpus"),
-        ("--seeds", "--seed"),
+        ("--partitions", "--partition"),
+        ("--mx-length", "--max-length"),
+        ("--run-dirr", "--run-dir"),
         ("--batchsize", "--batch-size"),
         ("--Epochs", "--epochs"),
     ],
@@ -45,6 +47,7 @@ def test_a_slip_of_the_finger_is_corrected(typed, meant):
         ("--content", "--context"),
         ("--compiler", "--compile"),
         ("--jobs", "--job"),
+        ("--plot", "--pilot"),
     ],
 )
 def test_another_word_is_not_corrected(typed, similar):
@@ -58,7 +61,14 @@ def test_a_typo_that_fits_two_meanings_is_not_corrected():
 
 @pytest.mark.parametrize(
     ("typed", "meant"),
-    [("dedpu", "dedup"), ("wiki", "wikipedia"), ("extract", ""), ("ocr", ""), ("convert", "")],
+    [
+        ("dedpu", "dedup"),
+        ("gpro", "grpo"),
+        ("wiki", "wikipedia"),
+        ("extract", ""),
+        ("ocr", ""),
+        ("convert", ""),
+    ],
 )
 def test_only_a_misspelt_or_shortened_recipe_is_offered(typed, meant):
     with pytest.raises(ConfigError) as caught:

@@ -248,7 +248,7 @@ REFUSED = {
     "tokens --add-data a": "--data OLD NEW",
     "batch --choices a,b": "enum",
     "documents --min-words 9": "gopher_quality",
-    "documents --redact-pii": "the blocks pii",
+    "documents --redact-pii": "the block pii",
     "dedup --column body": "expected: .*--text-column",
     "sft --column b": "expected: .*--prompt-column",
     "sft --job sft": "no flag changes",
@@ -284,7 +284,7 @@ def test_set_knows_the_names_of_trl_and_sbatch():
 def test_the_command_for_a_task_loads(task):
     with pytest.raises(ConfigError) as caught:
         recipes.find_recipe(task)
-    recipe = load(caught.value.fix.removeprefix("tokenmill run "))
+    recipe = load(caught.value.fix.removeprefix("write ").removesuffix(" in its place"))
     if task == "filter":
         assert '"only_html": true' in json.dumps([yaml_values.plain(job.config) for job in recipe.jobs])
 
@@ -512,8 +512,7 @@ def test_a_value_that_a_later_one_replaces_is_named():
 @pytest.mark.usefixtures("project")
 def test_wrong_usage_says_what_to_type():
     assert "--keep" in invoke("run own.yaml --colour red", 2)
-    Path("a.jsonl").touch()
-    assert "tokenmill run own.yaml --data a.jsonl" in invoke("run own.yaml a.jsonl", 2)
+    assert "--data or --model. Put one before 'a.jsonl'" in invoke("run own.yaml a.jsonl", 2)
     assert "--partition NAME" in invoke("run own.yaml --data a.jsonl --nodes 2", 1)
     assert "log file of sbatch" in invoke("run own.yaml --data a.jsonl -o slurm-%j.out", 2)
     assert "my-secret" not in invoke("run own.yaml --hub_token my-secret", 2)

@@ -7,6 +7,7 @@ import pytest
 import tokenmill
 from tokenmill import recipes
 from tokenmill.errors import InputError
+from tokenmill.inference.unfinished_runs import refuse_data_run
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.graph import lay_out, write_run
 
@@ -71,6 +72,14 @@ def test_the_last_documents_of_a_recipe_are_refused_until_complete(name, job, tm
     assert resolve_run_folder(folder, "") == f"{folder}:{job}.documents"
     with pytest.raises(InputError, match=f"the job '{job}' is not complete"):
         recipes.load_recipe("rehydrate", [f"inputs.documents={folder}"])
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("name", "is_offered"), [("dedup", True), ("dolma-c4", False)])
+def test_a_file_is_offered_only_for_one_set_of_documents(name, is_offered, tmp_path):
+    with pytest.raises(InputError) as caught:
+        refuse_data_run(record(name, tmp_path), "")
+    assert ("--output" in caught.value.fix) == is_offered
 
 
 @pytest.mark.not_quick

@@ -100,12 +100,12 @@ def test_every_source_of_a_mixture_may_be_a_run(runs):
     assert inputs["heldout"] == (f"{runs}/data:tokens.heldout",)
 
 
-def test_documents_in_place_of_shards_get_both_commands():
+def test_documents_in_place_of_shards_get_both_steps():
     with pytest.raises(InputError, match="takes token shards") as caught:
         load("llama-1.2b tokens=a.jsonl")
     assert caught.value.fix.split("; then ") == [
         "tokenmill run tokens --documents a.jsonl --run-dir runs/tokens",
-        "tokenmill run llama-1.2b --tokens runs/tokens",
+        "repeat your command with --tokens runs/tokens as the input",
     ]
 
 

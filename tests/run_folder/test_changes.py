@@ -11,7 +11,7 @@ from entries import make_recipe
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import JobError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.run_folder.changes import changed_inputs
+from tokenmill.run_folder.changes import _is_deleted, changed_inputs
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
@@ -59,6 +59,13 @@ def test_a_deleted_file_is_named_unless_the_whole_input_is_gone(text_folder, tmp
     shutil.rmtree(text_folder)
     run_recipe(recipe, str(run), LocalExecutor())
     assert "changed" not in caplog.text
+
+
+def test_a_file_that_is_out_of_reach_is_not_gone(tmp_path):
+    file = tmp_path / "1.jsonl"
+    assert _is_deleted(str(file))
+    file.symlink_to(file)  # the loop gives another error than ENOENT, as a stale mount does
+    assert not _is_deleted(str(file))
 
 
 def test_a_file_that_has_left_a_selection_is_not_gone(text_folder, tmp_path, caplog):

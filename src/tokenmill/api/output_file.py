@@ -16,6 +16,7 @@ from tokenmill.data.writers import WriterConfig, open_writer
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.output_files import record_output_file
+from tokenmill.run_folder.output_request import find_document_ends
 
 __all__: list[str] = []
 
@@ -31,10 +32,7 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
             command = f"tokenmill export {run} {shlex.quote(path) if path.endswith('.gguf') else 'FOLDER'}"
         fix = f"leave it out, or name the run's folder with --run-dir; after the run: {command}"
         raise ConfigError(f"the result of {recipe.name} is no file of documents", where=where, fix=fix)
-    read = {
-        source.partition(".")[0] for job in recipe.jobs for source in job.inputs.values() if "." in source
-    }
-    ends = [job.name for job in recipe.jobs if "writer" in job.config and job.name not in read]
+    ends = find_document_ends(recipe.jobs)
     if len(ends) > 1:
         fix = f"leave it out; other commands read one of them as {shlex.quote(run_dir)}:{ends[0]}.documents"
         raise ConfigError(

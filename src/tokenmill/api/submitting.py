@@ -191,7 +191,7 @@ def _name_flag(flag: TypedFlag) -> str:
         return name
     fix = "an option of your script goes after --, and other flags of sbatch under `flags` in the site's file"
     if flag.name in ("array", "a"):
-        fix = "tokenmill map 'COMMAND {}' ::: 1 2 3"
+        fix = "the command `map` runs a job array, with one command for each item; see tokenmill map --help"
     elif flag.name.replace("_", "-") == "nproc-per-node":
         fix = "--gpus-per-node N starts one process for each GPU; on CPUs, --ntasks-per-node N"
     elif near := correct_typo(flag.name, known):

@@ -143,7 +143,7 @@ def gc(
 
 def _collect_caches(options: GcOptions, output: Output, *, dry_run: bool, needs_run: bool) -> None:
     if needs_run:
-        fix = "name a run or a folder of runs, as in `tokenmill gc runs --release`"
+        fix = "add a run, or a folder of runs, to the command"
         raise ConfigError("--release and --superseded need a run", fix=fix, tag="unknown_flag")
     _show_with_caches({"dry_run": dry_run}, lambda: None, "", output, frees=options.cache)
 

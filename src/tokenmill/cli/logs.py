@@ -78,7 +78,7 @@ def _follow(run_dir: str, target: str, tail: int, output: Output, *, failed: boo
     if failed or output.json or output.quiet:
         raise ConfigError(
             "--follow prints running logs as text, so it cannot be combined with --failed, --json or --quiet",
-            fix=shlex.join(["tokenmill", "logs", run_dir, *filter(None, [target]), "--follow"]),
+            fix="leave out either --follow or that option",
         )
     with contextlib.suppress(KeyboardInterrupt):
         if not follow_logs(run_dir, target, tail):

@@ -16,7 +16,7 @@ from tokenmill.api.placement import PlacementOptions
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.vocabulary import REPEATING
-from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument, suggest
+from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
 from tokenmill.config import yaml_values
 from tokenmill.inputs.shell_paths import expand_local_path
@@ -209,17 +209,6 @@ def read_flag_overrides(
     return line.resolve(yaml_values.load_yaml(recipes.find_recipe(recipe)), placement, later, is_plan=is_plan)
 
 
-def _explain_bare_inputs(line: SplitLine) -> str:
-    """Return the answer to words after the recipe, with a whole command if they can only be its data."""
-    answer = "Inputs have flags, such as --data and --model."
-    words = list(line.typed[1:])
-    inputs = line.arguments[1:]
-    has_data = any(find_standard_name(flag.name) == "data" for flag in line.flags)
-    if has_data or words[2 : 2 + len(inputs)] != inputs or not all(map(os.path.isfile, inputs)):
-        return f"{answer} Put one before {inputs[0]}."
-    return f"{answer} {suggest([*words[:2], '--data', *words[2:]])}"
-
-
 def _is_local_run(word: str) -> bool:
     """Return whether a word is the path of a run. A bare name means a recipe, even if a run has it too."""
     return "/" in word and os.path.isdir(word) and is_run(os.path.abspath(word))
@@ -283,7 +272,10 @@ class RecipeCommand(TokenmillCommand):
                 f"{REPEATING}",
             )
         if names_recipe and len(line.arguments) > 1:
-            refuse_usage(ctx, _explain_bare_inputs(line))
+            refuse_usage(
+                ctx,
+                f"An input needs a flag, such as --data or --model. Put one before {line.arguments[1]!r}.",
+            )
         if line.output_file and any(find_standard_name(flag.name) == "output-format" for flag in line.flags):
             refuse_usage(ctx, "The ending of --output FILE chooses its format. Leave --output-format out.")
         if line.output_file:  # without it, the flag may be a recipe's own

@@ -184,7 +184,7 @@ def _refuse_if_frozen_code_lacks(option: str, run_dir: str) -> None:
 def _refuse_step_name(run_dir: str) -> None:
     if name := parse_step_name(run_dir):
         job = ["--job", name.job] if name.job else []
-        fix = shlex.join(["tokenmill", "resume", name.run, "--from-step", str(name.step), *job])
+        fix = f"write {shlex.join([name.run, '--from-step', str(name.step), *job])} in its place"
         raise ConfigError("resume takes a run, and not one of its checkpoints", where=run_dir, fix=fix)
 
 

@@ -1,7 +1,6 @@
 """``tokenmill status``. It is called often, so it imports little."""
 
 import contextlib
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -92,14 +91,13 @@ def status(
 def _show_runs(given: Sequence[str], prometheus: str, output: Output, job: str, *, watch: bool) -> None:
     watches = {url: RunWatch(url) for url in _find_or_refuse(given)}
     if job:
-        fix = shlex.join(["tokenmill", "status", next(iter(watches)), "--job", job])
-        raise ConfigError("a job belongs to one run", where="--job", got="a list of runs", fix=fix)
+        raise ConfigError("a job belongs to one run", where="--job", got="a list of runs", fix="name one run")
     if prometheus:
         raise ConfigError(
             "metrics are written for one run at a time",
             where="--prometheus",
             got="a list of runs",
-            fix=shlex.join(["tokenmill", "status", next(iter(watches)), "--prometheus", prometheus]),
+            fix="name one run",
         )
     summaries = _poll_runs(watches)
     if watch:
@@ -116,7 +114,7 @@ def _show_runs(given: Sequence[str], prometheus: str, output: Output, job: str, 
 
 def _show_checkpoints(run_dir: str, job: str, output: Output, *, has_other_options: bool) -> None:
     if has_other_options:
-        fix = shlex.join(["tokenmill", "status", run_dir, "--checkpoints"])
+        fix = "name one run, and leave out --watch and --prometheus"
         raise ConfigError("checkpoints are listed once, and for one run", where="--checkpoints", fix=fix)
     histories = list_histories(run_dir, job)
     names = "\n".join(dict.fromkeys(row["name"] for history in histories for row in history["checkpoints"]))

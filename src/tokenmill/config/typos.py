@@ -11,9 +11,12 @@ __all__: list[str] = []
 
 _KEYBOARD_ROWS = "qwertyuiop asdfghjkl zxcvbnm"
 _VOWELS = set("aeiou")
-_MIN_LETTERS = 4
-"""In a shorter word, one letter makes another word, as in tp and pp."""
-_OTHER_WORDS = "date expert int jobs long mode modes optimize plain quit sep site stat suite tokenize write"
+_MIN_LETTERS = 3
+"""In a shorter word, one letter makes another word, as in --top-k and --top-p, or --tp and --pp."""
+_OTHER_WORDS = (
+    "date expert int jobs long me mode modes optimize plain plot quit seeds sep site stat suite "
+    "tokenize write"
+)
 """Words of other programs that are one slip away from one of our names, and mean something else."""
 
 
@@ -42,26 +45,39 @@ def _is_typo(typed: str, name: str) -> bool:
     if len(typed_words) != len(words):
         return False
     differing = [pair for pair in zip(typed_words, words, strict=True) if pair[0] != pair[1]]
-    return len(differing) == 1 and _is_slip(*differing[0])
+    if len(differing) != 1:
+        return False
+    typed_word, word = differing[0]
+    has_digit = not (typed_word + word).isalpha()  # it tells options apart, as in --adam-beta1
+    if has_digit or len(word) < _MIN_LETTERS or typed_word in _OTHER_WORDS.split():
+        return False
+    return _is_slip(typed_word, word)
 
 
 def _is_slip(typed: str, word: str) -> bool:
     """Return whether two different words differ by a letter that is missing, added, wrong or swapped."""
-    if typed in _OTHER_WORDS.split() or len(word) < _MIN_LETTERS - 1 or not (typed + word).isalpha():
-        return False
     start = 0
     while typed[start : start + 1] == word[start : start + 1]:
         start += 1
     got = typed[start:]
     expected = word[start:]
-    if got == expected[:2][::-1] + expected[2:] or got + expected == "s":
+    is_swapped = got == expected[:2][::-1] + expected[2:]
+    is_plural = "s" in (got, expected) and "" in (got, expected)
+    is_doubled = start > 0 and got == word[start - 1] + expected
+    if is_swapped or is_plural or is_doubled:
         return True
-    if start == 0 or len(word) < _MIN_LETTERS:
+    # Another first or further last letter makes another word, as in cpus and gpus, or compile and compiler.
+    if start == 0 or not expected:
         return False
-    if not expected:  # another ending makes another word, as in compile and compiler
-        return got == word[-1]
-    if got == expected[1:] or got[1:] == expected:
+    if got == expected[1:]:
         return True
-    letters = got[:1] + expected[0]
-    is_near = set(letters) <= _VOWELS or letters in _KEYBOARD_ROWS or letters[::-1] in _KEYBOARD_ROWS
-    return len(got) == len(expected) and got[1:] == expected[1:] and is_near
+    if len(word) == _MIN_LETTERS:  # too many short words differ in one letter, such as map and max
+        return False
+    is_added = got[1:] == expected
+    is_wrong = len(got) == len(expected) and got[1:] == expected[1:] and _are_confused(got[0], expected[0])
+    return is_added or is_wrong
+
+
+def _are_confused(letter: str, other: str) -> bool:
+    """Return whether two letters are vowels, or neighbours on a keyboard."""
+    return {letter, other} <= _VOWELS or letter + other in _KEYBOARD_ROWS or other + letter in _KEYBOARD_ROWS

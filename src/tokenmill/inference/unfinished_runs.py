@@ -10,6 +10,7 @@ from tokenmill.executors.run_state import job_status
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.output_request import find_document_ends
 from tokenmill.run_folder.reading import (
     driver_of,
     find_replaced_folders,
@@ -83,7 +84,7 @@ def refuse_data_run(run: str, place: str) -> None:
     if not folders or not all(map(_prepares_data, folders)):
         return
     fix = "name a run that trains one, a model's folder, or OWNER/NAME on the Hub"
-    if "writer" in folders[-1].job.config:
+    if "writer" in folders[-1].job.config and len(find_document_ends([each.job for each in folders])) == 1:
         purpose = "for this run's documents"
         unfinished = [folder for folder in folders if folder.manifest() is None]
         if unfinished and may_be_running(run, unfinished[0]):

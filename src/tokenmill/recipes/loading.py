@@ -104,13 +104,15 @@ _SHORTHANDS = {
 """Names that ``run`` and ``plan`` take for a recipe with flags."""
 _TASKS = {
     **_SHORTHANDS,
-    "ppo": "rlhf --model MODEL --data ROWS --preferences PAIRS --method ppo",
-    "train gpt2": "own-model --data TEXTS",
+    "ppo": "rlhf --method ppo",
     # Without the switch, plain text would be parsed as HTML, and lose what follows a "<".
-    "filter clean": "web --data DOCUMENTS --only-html",
-    "tokenizer": "tokens --data DOCUMENTS --vocab-size 32000",
+    "filter clean": "web --only-html",
+    "tokenizer": "tokens --vocab-size 32000",
 }
 """Names of tasks -> the recipe that does them, with its flags."""
+_TRAINING = (
+    "own-model trains a model from scratch, sft fine-tunes one, and continue-pretraining trains it on text"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -488,8 +490,10 @@ def find_recipe(name: str) -> str:
             return find_recipe(_OTHER_NAMES[name])
         for names, arguments in _TASKS.items():
             if name in names.split():
-                fix = f"tokenmill run {arguments.format(name=name)}"
+                fix = f"write {arguments.format(name=name)} in its place"
                 raise ConfigError(error.what, where=error.where, fix=fix) from None
+        if name in ("train", "gpt2"):
+            raise ConfigError(error.what, where=error.where, fix=_TRAINING) from None
         advice = _name_meant_recipes(Path(name).stem if is_path(name) else name)
         if is_path(name):
             advice = f"{error.fix}, or {advice}" if advice else f"{error.fix};"
@@ -500,7 +504,7 @@ def find_recipe(name: str) -> str:
 def _name_meant_recipes(typed: str) -> str:
     """Return a hint with the recipes that a word misspells or is a part of; empty if there are none."""
     names = list_recipes()
-    if meant := correct_typo(typed, names):
+    if meant := correct_typo(typed, [*names, *_OTHER_NAMES]):
         return f"did you mean {meant!r}?"
     # A name that is only similar does other work, as with extract and export.
     word = typed.lower().replace("_", "-").partition("-")[0]

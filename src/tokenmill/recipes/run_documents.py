@@ -62,12 +62,18 @@ def resolve_run_folder(text: str, where: str) -> str:
     folders = folders_of(run)
     last = _find_last_documents(folders)
     if not last:
+        results = results_of(folders.values())
+        fix = "name the documents that this run has read"
+        if "tokens.train" in results:
+            fix += "; a recipe such as llama-135m reads its tokens"
+        else:
+            fix += f", or a result of documents as {shlex.quote(run)}:JOB.PORT"
         raise InputError(
             "the run has no job that writes documents",
             where=where,
             expected="a run of a data recipe, or files of documents",
-            got=f"{run}, whose results are: {', '.join(results_of(folders.values())) or 'none'}",
-            fix=f"name the documents that this run has read, or one result as {shlex.quote(run)}:JOB.PORT",
+            got=f"{run}, whose results are: {', '.join(results) or 'none'}",
+            fix=fix,
         )
     if len(last) > 1:
         raise InputError(

@@ -353,7 +353,7 @@ def test_the_step_before_the_decay_follows_a_change_of_the_batch_size():
     [kept] = [row["step"] for row in read_history()["checkpoints"] if row["step"] > 4 and row["kept_as"]]
     printed = tokenmill("resume run --steps 40 --dry-run")
     assert f"--from-step {kept} --steps 40" in printed
-    assert "fix: tokenmill resume run --from-step 4" in tokenmill("resume run@4", 1)
+    assert "fix: write run --from-step 4 in its place" in tokenmill("resume run@4", 1)
 
 
 def test_a_change_names_the_rate_that_the_training_had_chosen(caplog):

@@ -16,6 +16,7 @@ __all__: list[str] = []
 
 _MIN_ABBREVIATION = 5
 """Shorter beginnings of a command are other words, such as doc and data."""
+_YAML = (".yaml", ".yml")
 SAME_COMMANDS = {
     "evaluate": ("eval", "evaluation", "benchmark"),
     "evaluate tasks": ("tasks", "benchmarks"),
@@ -38,14 +39,14 @@ SAME_COMMANDS = {
 }
 """A command -> the words that mean the same, and are accepted in its place."""
 _SHOWING = "show info stats results summary"
-_TUNING = "finetune fine-tune tune"
+_TRAINING = "train training pretrain"
 _ADVICE = {
-    "train training pretrain": Advice(
-        "The recipe `own-model` trains a model from scratch, and `sft` fine-tunes one.",
-        "run own-model --data <TEXTS> ...",
+    _TRAINING: Advice(
+        "`tokenmill run own-model` trains a model from scratch. An existing model is fine-tuned by "
+        "`tokenmill run sft`, or trained on plain text by `tokenmill run continue-pretraining`."
     ),
-    _TUNING: Advice("", "run sft --model <MODEL> --data <ROWS> ..."),
-    "dedup deduplicate": Advice("", "run dedup --data <DOCUMENTS> ..."),
+    "finetune fine-tune tune": Advice("The recipe `sft` fine-tunes --model on --data.", "run sft ..."),
+    "dedup deduplicate": Advice("The recipe `dedup` does this.", "run dedup --data <DOCUMENTS> ..."),
     "filter": Advice(
         "Filters are blocks of the data recipes, such as `web` and `documents`. "
         "To choose among them, edit a copy: `tokenmill recipes NAME --copy mine.yaml`."
@@ -66,15 +67,18 @@ _ADVICE = {
         "To delete a whole run, stop it and delete its folder. `tokenmill gc RUN` deletes only the files "
         "that a run no longer needs, and `tokenmill remove --help` shows how to delete documents."
     ),
-    "prune": Advice("`gc` deletes the files that a run no longer needs.", "gc <runs> ..."),
+    "prune": Advice(
+        "`tokenmill gc RUN` frees disk space, also by deleting earlier checkpoints. "
+        "With --dry-run, it only lists the files."
+    ),
     "cache du size": Advice("`gc --dry-run` shows the sizes of runs and caches.", "gc <runs> --dry-run"),
-    "tensorboard": Advice("", "ui <runs> ..."),
-    "continue retry requeue resubmit": Advice("", "resume <RUN> ..."),
+    "tensorboard": Advice("`ui` shows the curves of runs.", "ui <runs> ..."),
+    "continue retry requeue resubmit": Advice("`resume` continues a run.", "resume <RUN> ..."),
     "restart": Advice(f"`tokenmill resume RUN` continues a run where it has stopped. {REPEATING}"),
     _SHOWING: Advice("`report RUN` shows the results of a run, and `status` lists the runs.", "status"),
-    "recipe": Advice("", "recipes <NAME> ..."),
+    "recipe": Advice("`recipes` shows a recipe.", "recipes <NAME> ..."),
     "init new": Advice("Begin with a copy of a recipe: `tokenmill recipes NAME --copy mine.yaml`."),
-    "estimate": Advice("", "plan <RECIPE> ..."),
+    "estimate": Advice("`plan` estimates time and disk space.", "plan <RECIPE> ..."),
     "check validate": Advice(
         "`tokenmill verify RUN` checks the files of a run, `tokenmill plan RECIPE` a recipe, "
         "and `tokenmill doctor` the machine."
@@ -84,7 +88,7 @@ _ADVICE = {
     ),
     "sinfo": Advice("`tokenmill site NAME --probe` writes the partitions of your cluster into a site file."),
     "env": Advice("`tokenmill record RUN` shows the packages of a run, and `doctor` tests the machine."),
-    "version": Advice("", "--version"),
+    "version": Advice("`tokenmill --version` prints it."),
     "rerun redo replay": Advice(REPEATING),
     "cp copy clone fork branch": Advice(BRANCHING),
     "mv move rename": Advice("Stop the run, and move its folder with `mv RUN NEW`. All commands work there."),
@@ -101,7 +105,7 @@ _ADVICE = {
         "shows a training's batch, and `generate MODEL` samples text."
     ),
 }
-"""``<DEFAULT>`` takes the next argument that was typed, and ``...`` all remaining words.
+"""``<DEFAULT>`` takes the next argument that was typed, and ``...`` the options.
 
 An entry has no words if no single command does what was typed.
 """
@@ -167,15 +171,12 @@ def advise_command(words: Sequence[str]) -> str:
         name = "recipe"
     if name == "perplexity" and (arguments or {"-m", "--model"} & set(options)):  # else it is the recipe
         return suggest(["evaluate", *rest, "--tasks", "perplexity"])
-    if name == "train" and "--model" in options:
-        name = "finetune"
-    if name in _TUNING.split() and arguments and os.path.isfile(arguments[0]):  # it is not the model
-        options = ["--data", arguments.pop(0), *options]
-    if name in ("train", "start", "launch") and arguments and arguments[0] in list_recipes():
+    is_recipe = bool(arguments) and (arguments[0] in list_recipes() or arguments[0].endswith(_YAML))
+    if is_recipe and name in (*_TRAINING.split(), "start", "launch"):
         return suggest(["run", *rest])
     if advice := _look_up_advice(name, arguments, options):
         return advice
-    return suggest(["run", *words]) if name in list_recipes() or name.endswith((".yaml", ".yml")) else ""
+    return suggest(["run", *words]) if name in list_recipes() or name.endswith(_YAML) else ""
 
 
 def _look_up_advice(name: str, arguments: Sequence[str], options: Sequence[str]) -> str:
@@ -184,7 +185,7 @@ def _look_up_advice(name: str, arguments: Sequence[str], options: Sequence[str])
             offered = _fill(advice.words, arguments, options)
             if not offered or not {*arguments, *options} <= set(offered):
                 return advice.reason  # a command without some of the typed words would do something else
-            return f"{advice.reason} {suggest(offered)}".lstrip()
+            return f"{advice.reason} {suggest(offered)}"
     return ""
 
 
@@ -199,7 +200,7 @@ def correct_command(name: str, commands: Collection[str]) -> str:
 def _names_model(words: list[str]) -> bool:
     """Return whether ``convert`` is meant for a model, and not for a config."""
     has_value = any("=" in word or not word.startswith("-") for word in words)
-    return has_value and not any(word.lower().endswith((".yaml", ".yml")) for word in words)
+    return has_value and not any(word.lower().endswith(_YAML) for word in words)
 
 
 def _split_arguments(words: list[str]) -> tuple[list[str], list[str]]:
@@ -220,7 +221,7 @@ def _fill(template: str, arguments: Sequence[str], options: Sequence[str]) -> li
     words: list[str] = []
     for word in template.split():
         if word == "...":
-            words += [*unused, *options]
+            words += options
         elif not word.startswith("<"):
             words.append(word)
         elif words and words[-1] in options:  # the user has given this option

@@ -142,7 +142,7 @@ OPTION_ADVICE = {
     ("generate chat serve", "--gpu-memory-utilization"): Advice(
         "The KV cache takes the free GPU memory, unless you limit it with --cache-tokens N."
     ),
-    ("generate chat", "--do-sample"): Advice("A temperature turns sampling on.", "--temperature 0.8", True),
+    ("generate chat", "--do-sample"): Advice("A --temperature above 0 samples, and 0 does not."),
     ("serve", "--parallel -np --max-num-seqs"): Advice(
         "Batches are formed automatically. --max-requests N limits the open requests."
     ),
@@ -154,7 +154,9 @@ OPTION_ADVICE = {
         "Other users can read a command line, so the key goes into a file.", "--api-key-file api_key"
     ),
     ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
-    ("evaluate", "--tensor-parallel-size --tp"): Advice("Each GPU gets the whole model; --gpus N uses N."),
+    ("evaluate", "--tensor-parallel-size --tp"): Advice(
+        "Each GPU gets the whole model. --gpus N sets the number of GPUs."
+    ),
     ("serve", "--data-parallel-size"): Advice("A server splits one model over the GPUs of --gpus N."),
     ("evaluate", "--dtype"): Advice("Choose auto, float32 or bfloat16."),
     ("evaluate", "--quantization --quantize --weights"): Advice("Choose int8, int4 or nf4."),
@@ -178,19 +180,19 @@ OPTION_ADVICE = {
     ),
     ("gc", "--keep --keep-last"): Advice(
         "Of a finished training, `gc` keeps the result and the permanent checkpoints. "
-        "--save-total-limit N limits those of a running one."
+        "A new training keeps only its newest N with `tokenmill run RECIPE --keep-last N`."
     ),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(
         "--gpus N gives the number of GPUs, and --gpu-type their type."
     ),
     ("export", "--adapter --lora --peft"): Advice(
-        "--format adapter writes only the adapter.", "--format adapter", True
+        "--format adapter writes only the adapter, into a folder.", is_flag=True
     ),
     ("export", "--overwrite --force -f"): Advice(
         "An export overwrites nothing. Delete the old one, or choose another name.", is_flag=True
     ),
-    ("export", "--push-to-hub"): Advice("The Hub is a destination.", "hf://{}"),
+    ("export", "--push-to-hub"): Advice("Give hf://OWNER/NAME as the destination."),
     ("map", "-k --keep-order"): Advice(
         "The outputs are always in the order of the items.", is_flag=True, is_needless=True
     ),

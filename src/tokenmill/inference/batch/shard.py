@@ -80,8 +80,8 @@ class _Tally:
                 expected=f"at most {share:.3g} of {self.num_rows:,} rows",
                 got=", ".join(f"{count:,} {reason}" for reason, count in self.failures.most_common())
                 + f"; {self.examples[reason]}",
-                fix=f"fix the rows or the config; or continue without them, finished answers are saved: "
-                f"--set jobs.{task.job.name}.tolerance.broken_share=1",
+                fix="fix the rows or the config; or keep the finished answers, and leave these rows "
+                f"without one: --set jobs.{task.job.name}.tolerance.broken_share=1",
             )
 
     def report(self, task: Task) -> None:

@@ -101,12 +101,11 @@ def _refuse_documents(draft: RecipeDraft, job: str, name: str, text: str) -> Non
     tokenize = f"tokenmill run {first} {shlex.quote(text)} --run-dir runs/tokens"
     if "checkpoint" in draft.inputs_of(job):
         tokenize += " --tokenizer MODEL"
-    recipe = draft.name if is_shipped(draft.place.source) else shlex.quote(draft.place.source)
     raise InputError(
         f"the input {name!r} takes token shards, not documents",
         where=str(draft.place.at("inputs", name)),
         got=text,
-        fix=f"{tokenize}; then tokenmill run {recipe} {format_flag(name, 'runs/tokens')}",
+        fix=f"{tokenize}; then repeat your command with {format_flag(name, 'runs/tokens')} as the input",
     )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill.config import yaml_values
+from tokenmill.config.typos import correct_typo
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
@@ -217,9 +218,9 @@ def _fits(short: yaml_values.Path, full: yaml_values.Path) -> bool:
 def _find_near(keys: Sequence[OptionKey], path: yaml_values.Path) -> list[yaml_values.Path]:
     """Return up to three full keys that a misspelt or shortened one may stand for."""
     word = path[-1].replace("-", "_").removesuffix("_limit")
-    close = difflib.get_close_matches(word, {key.path[-1] for key in keys}, 2, 0.7)
+    meant = correct_typo(word, {key.path[-1] for key in keys})
     near = [key.path for key in keys if f"_{word}_" in f"_{key.path[-1]}_"]
-    near += [key.path for name in close for key in keys if key.path[-1] == name]
+    near += [key.path for key in keys if key.path[-1] == meant]
     return sorted(dict.fromkeys(near), key=lambda full: full[0] != "inputs" and path[0] not in full)[:3]
 
 

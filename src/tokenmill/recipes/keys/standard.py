@@ -204,7 +204,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "LAYERS",
         "Layers that get adapters, such as q_proj,v_proj.",
         "training:lora.layers",
-        "target-modules lora-layers",
+        "target-modules lora-layers lora-targets",
         is_for_all=True,
     ),
     "qlora": StandardOption(
@@ -468,9 +468,10 @@ _HINTS = {
     "freeze freeze-layers freeze-embeddings trainable-layers": "a training's optimizer.rules freeze "
     "parameters; see 'how to freeze layers' in docs/reference/pretraining.md",
     "choices guided-choice": """the recipe batch takes --json-schema '{"enum": ["yes", "no"]}'""",
-    "pii mask-pii redact-pii remove-pii redact anonymize min-words max-words": "the blocks pii and "
-    "gopher_quality mask personal data and limit the words (docs/reference/blocks.md); add them to a copy: "
-    "tokenmill recipes NAME --copy mine.yaml",
+    "pii mask-pii redact-pii remove-pii redact anonymize": "the block pii masks personal data "
+    "(docs/reference/blocks.md); add it to a copy of the recipe: tokenmill recipes NAME --copy mine.yaml",
+    "min-words max-words": "no block checks only the length; gopher_quality limits the words, but drops "
+    "documents by its other rules too (docs/reference/blocks.md)",
 }
 """Like ``_ADVICE``, but only for a flag that is already refused, since a nested key may have such a name."""
 

@@ -148,7 +148,8 @@ def chat_encoder(tokenizer: Tokenizer) -> ChatEncoder:
             "the model has no chat template, so it cannot read a conversation",
             where="prompts",
             expected="chat_template in the tokenizer_config.json beside its tokenizer.json",
-            fix="give a text as the prompt, or take a model that is made for conversations",
+            fix="take a model that is made for conversations, or let it continue a plain text; "
+            "for that, the recipe batch needs --as-chat false",
         )
     return ChatEncoder(tokenizer)
 
