@@ -243,6 +243,8 @@ REFUSED = {
     "sft --patience-steps 3": "tokenmill fields sft sft",
     "sft --use-dora": "fix: `tokenmill run sft --help`",
     "dedup --exact": r"fields dedup JOB` all of a job \(signatures, ",
+    "own-model --keep-last 2": "--save-total-limit N",
+    "sft --modle a": r"did you mean --model a\?",
     "sft --extra-steps 4": "--steps TOTAL",
     "sft --freeze-layers 4": "optimizer.rules",
     "tokens --add-data a": "--data OLD NEW",
@@ -284,7 +286,7 @@ def test_set_knows_the_names_of_trl_and_sbatch():
 def test_the_command_for_a_task_loads(task):
     with pytest.raises(ConfigError) as caught:
         recipes.find_recipe(task)
-    recipe = load(caught.value.fix.removeprefix("write ").removesuffix(" in its place"))
+    recipe = load(caught.value.fix.partition(", write ")[2].removesuffix(" in its place"))
     if task == "filter":
         assert '"only_html": true' in json.dumps([yaml_values.plain(job.config) for job in recipe.jobs])
 

@@ -14,10 +14,10 @@ _VOWELS = set("aeiou")
 _MIN_LETTERS = 3
 """In a shorter word, one letter makes another word, as in --top-k and --top-p, or --tp and --pp."""
 _OTHER_WORDS = (
-    "date expert int jobs long me mode modes optimize plain plot quit seeds sep site stat suite "
+    "date expert int jobs long me mode modes optimize part plain plot quit seeds sep site stat suite "
     "tokenize write"
 )
-"""Words of other programs that are one slip away from one of our names, and mean something else."""
+"""Real words that are one slip away from one of our names, and mean something else."""
 
 
 def correct_typo(typed: str, names: Iterable[str]) -> str:

@@ -110,7 +110,9 @@ _TASKS = {
     "tokenizer": "tokens --vocab-size 32000",
 }
 """Names of tasks -> the recipe that does them, with its flags."""
-_TRAINING = (
+_TRAINING_WORDS = ("train", "gpt2")
+"""Words that do not say which kind of training is meant."""
+_TRAINING_ADVICE = (
     "own-model trains a model from scratch, sft fine-tunes one, and continue-pretraining trains it on text"
 )
 
@@ -490,10 +492,10 @@ def find_recipe(name: str) -> str:
             return find_recipe(_OTHER_NAMES[name])
         for names, arguments in _TASKS.items():
             if name in names.split():
-                fix = f"write {arguments.format(name=name)} in its place"
+                fix = f"for `run` and `plan`, write {arguments.format(name=name)} in its place"
                 raise ConfigError(error.what, where=error.where, fix=fix) from None
-        if name in ("train", "gpt2"):
-            raise ConfigError(error.what, where=error.where, fix=_TRAINING) from None
+        if name in _TRAINING_WORDS:
+            raise ConfigError(error.what, where=error.where, fix=_TRAINING_ADVICE) from None
         advice = _name_meant_recipes(Path(name).stem if is_path(name) else name)
         if is_path(name):
             advice = f"{error.fix}, or {advice}" if advice else f"{error.fix};"

@@ -46,7 +46,9 @@ _ADVICE = {
         "`tokenmill run sft`, or trained on plain text by `tokenmill run continue-pretraining`."
     ),
     "finetune fine-tune tune": Advice("The recipe `sft` fine-tunes --model on --data.", "run sft ..."),
-    "dedup deduplicate": Advice("The recipe `dedup` does this.", "run dedup --data <DOCUMENTS> ..."),
+    "dedup deduplicate": Advice(
+        "The recipe `dedup` does this, with `run` and --data FILES.", "run dedup --data <DOCUMENTS> ..."
+    ),
     "filter": Advice(
         "Filters are blocks of the data recipes, such as `web` and `documents`. "
         "To choose among them, edit a copy: `tokenmill recipes NAME --copy mine.yaml`."
@@ -72,7 +74,7 @@ _ADVICE = {
         "With --dry-run, it only lists the files."
     ),
     "cache du size": Advice("`gc --dry-run` shows the sizes of runs and caches.", "gc <runs> --dry-run"),
-    "tensorboard": Advice("`ui` shows the curves of runs.", "ui <runs> ..."),
+    "tensorboard": Advice("`tokenmill ui` shows the curves of runs.", "ui <runs> ..."),
     "continue retry requeue resubmit": Advice("`resume` continues a run.", "resume <RUN> ..."),
     "restart": Advice(f"`tokenmill resume RUN` continues a run where it has stopped. {REPEATING}"),
     _SHOWING: Advice("`report RUN` shows the results of a run, and `status` lists the runs.", "status"),
@@ -87,7 +89,9 @@ _ADVICE = {
         "`tokenmill run RECIPE` starts a recipe, and `tokenmill submit -- COMMAND` your own script."
     ),
     "sinfo": Advice("`tokenmill site NAME --probe` writes the partitions of your cluster into a site file."),
-    "env": Advice("`tokenmill record RUN` shows the packages of a run, and `doctor` tests the machine."),
+    "env": Advice(
+        "`tokenmill record RUN` shows the packages of a run, and `tokenmill doctor` tests the machine."
+    ),
     "version": Advice("`tokenmill --version` prints it."),
     "rerun redo replay": Advice(REPEATING),
     "cp copy clone fork branch": Advice(BRANCHING),

@@ -154,7 +154,7 @@ OPTION_ADVICE = {
         "Other users can read a command line, so the key goes into a file.", "--api-key-file api_key"
     ),
     ("evaluate", "--gpus-per-node"): Advice("Give the total.", "--gpus {}"),
-    ("evaluate", "--tensor-parallel-size --tp"): Advice(
+    ("evaluate", "--tensor-parallel-size --tensor-parallel --tp"): Advice(
         "Each GPU gets the whole model. --gpus N sets the number of GPUs."
     ),
     ("serve", "--data-parallel-size"): Advice("A server splits one model over the GPUs of --gpus N."),
@@ -180,7 +180,7 @@ OPTION_ADVICE = {
     ),
     ("gc", "--keep --keep-last"): Advice(
         "Of a finished training, `gc` keeps the result and the permanent checkpoints. "
-        "A new training keeps only its newest N with `tokenmill run RECIPE --keep-last N`."
+        "A new training keeps only its newest N with `tokenmill run RECIPE --save-total-limit N`."
     ),
     ("evaluate", "--seed"): Advice("The seeds of an evaluation are fixed."),
     ("serve evaluate", "--nodes --gres"): Advice(

@@ -69,7 +69,7 @@ _OWN_NAMES = {
     "tokenizer-model": "tokenizer",
 }
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
-_LATER_ALIASES = ("ngram", "scheduler", "keep-last", "lora-targets")
+_LATER_ALIASES = ("ngram", "scheduler")
 """In earlier releases these flags set a user's key of that name, so such a key prevails."""
 _OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
@@ -273,7 +273,7 @@ class _Translator:
         return _OWN_NAMES[name] if name not in known and _OWN_NAMES.get(name) in known else name
 
     def _has_config_key(self, name: str) -> bool:
-        return any("config" in path and path[-1] == name.replace("-", "_") for path in self.outline.keys)
+        return any("config" in path and path[-1] == name for path in self.outline.keys)
 
     def _reads_only_prompts(self) -> bool:
         jobs = [self.outline.jobs[name] for name in self.outline.select_jobs("examples")]
@@ -460,8 +460,7 @@ class _Translator:
             if self.outline.find_targets(option) or is_computed(self.outline, standard, ()):
                 known += [f"--{each}" for each in (standard, *option.aliases.split())]
         keys = {f"--{path[-1].replace('_', '-')}" for path in self.outline.keys if len(path) > 3} - set(known)
-        known += keys
-        near = correct_typo(f"--{name}", known)
+        near = correct_typo(f"--{name}", known) or correct_typo(f"--{name}", keys)
         if near in keys and not self._is_unique_key(near, flag):
             near = ""  # the corrected command would be refused too
         fix = find_advice(name, " ".join(flag.words)) or find_hint(name)

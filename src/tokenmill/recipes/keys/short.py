@@ -218,7 +218,8 @@ def _fits(short: yaml_values.Path, full: yaml_values.Path) -> bool:
 def _find_near(keys: Sequence[OptionKey], path: yaml_values.Path) -> list[yaml_values.Path]:
     """Return up to three full keys that a misspelt or shortened one may stand for."""
     word = path[-1].replace("-", "_").removesuffix("_limit")
-    meant = correct_typo(word, {key.path[-1] for key in keys})
+    inputs = {key.path[-1] for key in keys if key.path[0] == "inputs"}
+    meant = correct_typo(word, inputs) or correct_typo(word, {key.path[-1] for key in keys})
     near = [key.path for key in keys if f"_{word}_" in f"_{key.path[-1]}_"]
     near += [key.path for key in keys if key.path[-1] == meant]
     return sorted(dict.fromkeys(near), key=lambda full: full[0] != "inputs" and path[0] not in full)[:3]

@@ -157,10 +157,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         is_for_all=True,
     ),
     "save-total-limit": StandardOption(
-        "N",
-        "Newest checkpoints to keep.",
-        "pretraining:keep_checkpoints training:keep_checkpoints",
-        "keep-last",
+        "N", "Newest checkpoints to keep.", "pretraining:keep_checkpoints training:keep_checkpoints"
     ),
     "keep-steps": StandardOption(
         "N",
@@ -204,7 +201,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "LAYERS",
         "Layers that get adapters, such as q_proj,v_proj.",
         "training:lora.layers",
-        "target-modules lora-layers lora-targets",
+        "target-modules lora-layers",
         is_for_all=True,
     ),
     "qlora": StandardOption(
@@ -467,6 +464,8 @@ _HINTS = {
     "jobs run again",
     "freeze freeze-layers freeze-embeddings trainable-layers": "a training's optimizer.rules freeze "
     "parameters; see 'how to freeze layers' in docs/reference/pretraining.md",
+    "keep-last keep-last-n": "a training keeps its newest N checkpoints with --save-total-limit N",
+    "lora-targets": "a fine-tuning takes --lora-target-modules, as in q_proj,v_proj",
     "choices guided-choice": """the recipe batch takes --json-schema '{"enum": ["yes", "no"]}'""",
     "pii mask-pii redact-pii remove-pii redact anonymize": "the block pii masks personal data "
     "(docs/reference/blocks.md); add it to a copy of the recipe: tokenmill recipes NAME --copy mine.yaml",
