@@ -12,6 +12,7 @@ from typer.testing import CliRunner, Result
 
 from tokenmill import cli
 from tokenmill.base.installer import extra_hint
+from tokenmill.run_folder.leases import is_running
 
 RECIPES = Path(__file__).parent / "support"
 ROOT = Path(__file__).parents[1]
@@ -392,7 +393,7 @@ def test_cancel_ends_the_driver_and_its_processes(world):
     attempts = json.loads(invoke("logs", "run ü", "--json").stdout)
     assert attempts
     for attempt in attempts:
-        assert not Path(f"/proc/{attempt['pid']}").exists()
+        assert not is_running(attempt["pid"])  # an orphan stays in /proc until init has collected it
     assert "did you mean 'split'" in invoke("cancel", "run ü", "splt").stderr
     assert command("run", *words, "--workers", "2").returncode == 0  # another config: another identity
     assert invoke("cancel", "run ü").stdout == "cancelled: nothing was left to do\n"

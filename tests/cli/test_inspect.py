@@ -84,6 +84,10 @@ def test_errors_say_what_to_do(run_dir: str) -> None:
     assert "cannot be understood" in say(run_dir, "filter", "--search", "((")[1]
 
 
+def test_a_limit_without_a_search_is_not_ignored_in_silence(run_dir: str) -> None:
+    assert "--limit counts only the hits" in CliRunner().invoke(app, ["inspect", run_dir, "-n", "3"]).stderr
+
+
 def test_lines_that_were_taken_out_are_shown(tmp_path: Path) -> None:
     texts = [f"Share <this> page.\nLine {number}." for number in range(5)]
     (tmp_path / "in.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))

@@ -137,7 +137,7 @@ def test_the_default_folder_is_continued_only_with_the_same_inputs(run):
 
 def test_words_that_are_no_commands():
     assert "`tokenmill run own-model`" in invoke("own-model", 2)
-    assert "`tokenmill run sft --model MODEL --data chats.jsonl`" in invoke("finetune", 2)
+    assert "--model on --data. Try `tokenmill run sft`" in invoke("finetune", 2)
     for words in (["-h"], ["help"], ["help", "run"], ["run", "-h"]):
         assert CliRunner().invoke(app, words).stdout.startswith("Usage:")
 

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import print_warning
 from tokenmill.api.passes.commands import search_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
@@ -87,6 +88,8 @@ def _inspect(
             where="--executor, --site, --workers, --tasks, --plan or --work-dir",
             fix="leave the option out, or add --search QUERY",
         )
+    if options.limit != InspectOptions().limit:
+        print_warning("warning: --limit counts only the hits of --search; the page takes --per-domain N")
     settings = page.InspectionSettings(num_domains=options.domains, documents_per_domain=options.per_domain)
     with guard_cache(run_dir, storage.join(run_dir, "inspect.html")):
         inspections = page.inspect_run(run_dir, job, settings)

@@ -14,8 +14,7 @@ _VOWELS = set("aeiou")
 _MIN_LETTERS = 3
 """In a shorter word, one letter makes another word, as in --top-k and --top-p, or --tp and --pp."""
 _OTHER_WORDS = (
-    "date expert int jobs long me mode modes optimize part plain plot quit seeds sep site stat suite "
-    "tokenize write"
+    "date expert int jobs long me mode modes optimize part plain plot quit sep site stat suite tokenize write"
 )
 """Real words that are one slip away from one of our names, and mean something else."""
 
