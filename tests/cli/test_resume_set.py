@@ -142,6 +142,11 @@ def test_words_that_are_no_commands():
         assert CliRunner().invoke(app, words).stdout.startswith("Usage:")
 
 
+@pytest.mark.parametrize("option", ["--steps +2", "--max_steps=+2", "--epochs +1", "--set num_steps=+2"])
+def test_an_increase_is_not_taken_for_a_total(option):
+    assert "give the new total" in invoke(f"resume runs/words {option}", 1)
+
+
 def test_a_dry_run_changes_nothing(run):
     before = {path: path.read_bytes() for path in run.glob("*.json")}
     invoke("resume runs/words --dry-run")

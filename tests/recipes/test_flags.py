@@ -244,7 +244,7 @@ REFUSED = {
     "sft --use-dora": "fix: `tokenmill run sft --help`",
     "dedup --exact": r"fields dedup JOB` all of a job \(signatures, ",
     "own-model --keep-last 2": "--save-total-limit N",
-    "sft --seeds 1,2": "--sweep seed=",
+    "sft --seeds 1,2": "--sweep JOB.seed=",
     "sft --modle a": r"did you mean --model a\?",
     "sft --extra-steps 4": "--steps TOTAL",
     "sft --freeze-layers 4": "optimizer.rules",
@@ -713,13 +713,6 @@ def test_a_dependency_offers_no_command_that_cannot_work():
 
 
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize("name", ["steps", "epochs"])
-def test_resume_takes_no_increment_for_a_total(name):
-    split = split_words(["sft", f"--{name}", "+2"])
-    with pytest.raises(ConfigError, match="give the new total"):
-        translate_flags(read_values("sft"), split.flags, CLUSTER, command=["tokenmill", "resume", "run"])
-
-
 def test_python_refuses_what_only_a_command_rewrites():
     with pytest.raises(ConfigError, match="gpu_type='a100'"):
         tokenmill.plan("sft", "run", gres="gpu:a100:4")

@@ -1,5 +1,6 @@
 """``tokenmill resume``."""
 
+import re
 import shlex
 import sys
 from collections.abc import Sequence
@@ -50,6 +51,7 @@ from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
+_LENGTH_ENDINGS = ("steps", "iters", "epochs", "passes", "tokens", "minutes", "hours")
 _MODE_OPTIONS = ("dry_run", "details", "keep_old_inputs", "use_new_inputs")
 """The options of ``ResumeOptions`` that belong to ``RunMode``."""
 
@@ -108,6 +110,7 @@ def resume(
     given = asdict(placement)
     update_code = given.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(given.pop("overrides", None))
+    _refuse_increments(overrides)
     mode_options = {name: given.pop(name, False) for name in _MODE_OPTIONS}
     manner = RunMode(detach=detach, controller=controller, **mode_options)
     dry_run = manner.dry_run
@@ -186,6 +189,19 @@ def _refuse_step_name(run_dir: str) -> None:
         job = ["--job", name.job] if name.job else []
         fix = f"write {shlex.join([name.run, '--from-step', str(name.step), *job])} in its place"
         raise ConfigError("resume takes a run, and not one of its checkpoints", where=run_dir, fix=fix)
+
+
+def _refuse_increments(overrides: Sequence[Override]) -> None:
+    """Refuse a length such as ``--steps +2``, which would train again to a total of 2."""
+    typed = [(str(flag), flag.name, "".join(flag.words)) for flag in current_line().flags]
+    typed += [(each.option, each.path[-1], each.value_text) for each in overrides]
+    for option, name, value in typed:
+        if name.endswith(_LENGTH_ENDINGS) and re.match(r"\+\d", value):
+            raise ConfigError(
+                "the option takes a total, and not an increase",
+                where=option,
+                fix="give the new total, which includes what the run has already done",
+            )
 
 
 def _read_resumption(from_step: int | None) -> Resumption:

@@ -1,6 +1,6 @@
 """The flags that stop and continue a training, such as ``--stop-at-step``."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
@@ -41,18 +41,6 @@ def translate_resuming(
         Override.from_value(f"inputs.{RESUME_INPUT}", flag.read_word()),
         Override.from_value(f"jobs.{chosen[0]}.inputs.{RESUME_INPUT}", RESUME_INPUT),
     ]
-
-
-def refuse_increments(flags: Mapping[str, TypedFlag]) -> None:
-    """Raise ConfigError for a length such as ``--steps +2``, which would train again to a total of 2."""
-    for name in ("steps", "epochs", "train-tokens", "minutes", "hours"):
-        flag = flags.get(name)
-        if flag and "".join(flag.words).startswith("+"):
-            raise ConfigError(
-                f"{flag.option} takes a total, and not an increase",
-                where=str(flag),
-                fix="give the new total, which includes what the run has already done",
-            )
 
 
 def drop_unused_epochs(

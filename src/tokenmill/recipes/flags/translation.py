@@ -33,7 +33,7 @@ from tokenmill.recipes.flags.resources import (
     refuse_unchanged_jobs,
     translate_resources,
 )
-from tokenmill.recipes.flags.resuming import drop_unused_epochs, refuse_increments, translate_resuming
+from tokenmill.recipes.flags.resuming import drop_unused_epochs, translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -118,8 +118,6 @@ def translate_flags(
             overrides += shorten_default_warmups(translator.preview([*overrides, *later]), note)
     translator.raise_errors(command)
     is_resume = "resume" in command[1:2]
-    if is_resume:
-        refuse_increments(others)
     if is_resume and resources:
         resized = translator.preview([*overrides, *later])
         for text in describe_resized_gangs(translator.outline, resized, nodes):

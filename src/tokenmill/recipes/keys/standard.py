@@ -466,7 +466,7 @@ _HINTS = {
     "parameters; see 'how to freeze layers' in docs/reference/pretraining.md",
     "keep-last keep-last-n": "a training keeps its newest N checkpoints with --save-total-limit N",
     "lora-targets": "a fine-tuning takes --lora-target-modules, as in q_proj,v_proj",
-    "seeds": "a training takes one --seed; --sweep seed=1,2,3 trains once with each",
+    "seeds": "a training takes one --seed; --sweep JOB.seed=1,2,3 repeats that job with each",
     "eval-split": "--validation-share 0.1 holds out a part of the data",
     "choices guided-choice": """the recipe batch takes --json-schema '{"enum": ["yes", "no"]}'""",
     "pii mask-pii redact-pii remove-pii redact anonymize": "the block pii masks personal data "
