@@ -14,9 +14,9 @@ from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.writers import WriterConfig, open_writer
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.output_files import record_output_file
-from tokenmill.run_folder.output_request import find_document_ends
 
 __all__: list[str] = []
 

@@ -9,8 +9,8 @@ from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.output_request import find_document_ends
 from tokenmill.run_folder.reading import (
     driver_of,
     find_replaced_folders,

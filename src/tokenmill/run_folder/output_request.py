@@ -3,12 +3,10 @@
 It is not in ``command.json``, since it decides no job, and earlier releases refuse unknown keys there.
 """
 
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
-from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
 
@@ -28,12 +26,6 @@ class OutputRequest:
         if self.keeps_columns:
             words.append("--keep-columns")
         return words
-
-
-def find_document_ends(jobs: Sequence[Job]) -> list[str]:
-    """Return the jobs that write documents and that no other job reads; a file can hold only one of them."""
-    read = {source.partition(".")[0] for job in jobs for source in job.inputs.values() if "." in source}
-    return [job.name for job in jobs if "writer" in job.config and job.name not in read]
 
 
 def save_output_request(run_dir: str, request: OutputRequest) -> None:

@@ -6,6 +6,7 @@ sources    the origin of each input
 plan       cuts the inputs into shards; sizes chooses their size where the recipe names none
 
 budget, hardware, sweep and tracking are the other sections of a recorded recipe.
+document_ends finds the last jobs that write documents.
 """
 
 __all__: list[str] = []
