@@ -142,9 +142,24 @@ def test_words_that_are_no_commands():
         assert CliRunner().invoke(app, words).stdout.startswith("Usage:")
 
 
-@pytest.mark.parametrize("option", ["--steps +2", "--max_steps=+2", "--epochs +1", "--set num_steps=+2"])
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--steps +2",
+        "--max_steps=+2",
+        "--epochs +1",
+        "--tokens +1M",
+        "--set num_steps=+2",
+        "--set train.num_passes=+1",
+    ],
+)
 def test_an_increase_is_not_taken_for_a_total(option):
     assert "give the new total" in invoke(f"resume runs/words {option}", 1)
+
+
+@pytest.mark.parametrize("option", ["--save-steps +5", "--warmup-steps +5", "--set max_new_tokens=+5"])
+def test_a_sign_is_no_increase_in_other_options(option):
+    assert "give the new total" not in invoke(f"resume runs/words {option}", 1)
 
 
 def test_a_dry_run_changes_nothing(run):

@@ -39,6 +39,7 @@ from tokenmill.executors.control.trust import confirm_remote_modules, confirm_ru
 from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
+from tokenmill.recipes.keys.standard import find_standard_name
 from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe
@@ -51,7 +52,10 @@ from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
-_LENGTH_ENDINGS = ("steps", "iters", "epochs", "passes", "tokens", "minutes", "hours")
+_LENGTH_OPTIONS = ("steps", "epochs", "train-tokens", "minutes", "hours")
+"""The standard options that say how long a whole training is."""
+_OTHER_LENGTHS = ("tokens", "max-tokens", "budget-tokens", "num-passes", "gpu-hours")
+"""Further flags and keys of a config that say the same."""
 _MODE_OPTIONS = ("dry_run", "details", "keep_old_inputs", "use_new_inputs")
 """The options of ``ResumeOptions`` that belong to ``RunMode``."""
 
@@ -196,7 +200,8 @@ def _refuse_increments(overrides: Sequence[Override]) -> None:
     typed = [(str(flag), flag.name, "".join(flag.words)) for flag in current_line().flags]
     typed += [(each.option, each.path[-1], each.value_text) for each in overrides]
     for option, name, value in typed:
-        if name.endswith(_LENGTH_ENDINGS) and re.match(r"\+\d", value):
+        is_length = find_standard_name(name) in _LENGTH_OPTIONS or name.replace("_", "-") in _OTHER_LENGTHS
+        if is_length and re.match(r"\+\d", value):
             raise ConfigError(
                 "the option takes a total, and not an increase",
                 where=option,

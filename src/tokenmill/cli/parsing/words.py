@@ -338,7 +338,7 @@ class CommandLine:
         for index, argument in enumerate(self._arguments):
             items = self._find_items(argument)
             if items[1:] and argument.nargs != -1:
-                return f"{items[-1].name} is given twice, but this command takes only one."
+                return f"{items[-1].name} is given twice, but this command takes only one. Leave one out."
             if not items and (argument.required or any(map(self._find_items, self._arguments[index:]))):
                 name = argument.metavar or argument.name.upper()
                 if self._has_words:  # an example would drop the typed words, and add others
