@@ -149,6 +149,11 @@ def test_words_that_are_no_commands():
         "--max_steps=+2",
         "--epochs +1",
         "--tokens +1M",
+        "--minutes +.5",
+        "--max-epochs +2",
+        "--stop-at-step +2",
+        "--set 'num_steps= +2'",
+        "--set sft.max_total_tokens=+1000",
         "--set num_steps=+2",
         "--set train.num_passes=+1",
     ],
@@ -157,9 +162,8 @@ def test_an_increase_is_not_taken_for_a_total(option):
     assert "give the new total" in invoke(f"resume runs/words {option}", 1)
 
 
-@pytest.mark.parametrize("option", ["--save-steps +5", "--warmup-steps +5", "--set max_new_tokens=+5"])
-def test_a_sign_is_no_increase_in_other_options(option):
-    assert "give the new total" not in invoke(f"resume runs/words {option}", 1)
+def test_a_sign_is_accepted_in_other_options(run):
+    assert "its config has changed" in invoke("resume runs/words --dry-run --set split.target_bytes=+70")
 
 
 def test_a_dry_run_changes_nothing(run):

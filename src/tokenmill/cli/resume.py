@@ -54,7 +54,17 @@ __all__: list[str] = []
 
 _LENGTH_OPTIONS = ("steps", "epochs", "train-tokens", "minutes", "hours")
 """The standard options that say how long a whole training is."""
-_OTHER_LENGTHS = ("tokens", "max-tokens", "budget-tokens", "num-passes", "gpu-hours")
+_OTHER_LENGTHS = (
+    "tokens",
+    "max-tokens",
+    "budget-tokens",
+    "max-total-tokens",
+    "num-passes",
+    "max-epochs",
+    "gpu-hours",
+    "flops",
+    "stop-at-step",
+)
 """Further flags and keys of a config that say the same."""
 _MODE_OPTIONS = ("dry_run", "details", "keep_old_inputs", "use_new_inputs")
 """The options of ``ResumeOptions`` that belong to ``RunMode``."""
@@ -198,14 +208,14 @@ def _refuse_step_name(run_dir: str) -> None:
 def _refuse_increments(overrides: Sequence[Override]) -> None:
     """Refuse a length such as ``--steps +2``, which would train again to a total of 2."""
     typed = [(str(flag), flag.name, "".join(flag.words)) for flag in current_line().flags]
-    typed += [(each.option, each.path[-1], each.value_text) for each in overrides]
+    typed += [(override.option, override.path[-1], override.value_text) for override in overrides]
     for option, name, value in typed:
         is_length = find_standard_name(name) in _LENGTH_OPTIONS or name.replace("_", "-") in _OTHER_LENGTHS
-        if is_length and re.match(r"\+\d", value):
+        if is_length and re.match(r"\s*\+\.?\d", value):
             raise ConfigError(
                 "the option takes a total, and not an increase",
                 where=option,
-                fix="give the new total, which includes what the run has already done",
+                fix="give the new total, such as 6 for 2 more than 4",
             )
 
 
