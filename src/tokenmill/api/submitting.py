@@ -13,16 +13,15 @@ import yaml
 
 from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
-from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.flags import resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.api.saved_command import SavedCommand
+from tokenmill.api.script_changes import JOB, choose_repetition
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.errors import ConfigError
-from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
 from tokenmill.mapping.script import ScriptConfig
@@ -31,15 +30,10 @@ from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
-from tokenmill.run_folder.changes import describe_changes, read_last_modules
-from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.ports import entry_name
-from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of, read_run
 
 __all__: list[str] = []
 
-JOB = "script"
 _MEMORY_BYTES_PER_GPU = 16 << 30  # the usual default is less than torch and CUDA need
 
 
@@ -62,7 +56,7 @@ def load_script(
     values = ScriptConfig(command=tuple(command))
     _check_program(values.command, placement)
     run_dir = run_dir or name_run(command)
-    values = replace(values, repetition=_choose_repetition(values, run_dir, placement, again=again))
+    values = replace(values, repetition=choose_repetition(values, run_dir, placement, again=again))
     job = {
         "entry": entry_name(script.run),
         "layout": "gang",
@@ -126,37 +120,6 @@ def _check_program(command: Sequence[str], placement: PlacementOptions) -> None:
     else:
         raise ConfigError("the program is not on the PATH", got=program, fix="activate its environment")
     raise ConfigError("the command must begin with a program", got=program, fix=f"-- {fix}")
-
-
-def _find_last_job(run_dir: str) -> JobFolder | None:
-    if not is_run(run_dir):
-        return None
-    folders = folders_of(run_dir)
-    if list(folders) != [JOB] or folders[JOB].job.kind.role != "script":
-        got = f"the recipe {read_run(run_dir)['name']}"
-        fix = "give the command a --run-dir of its own"
-        raise ConfigError("the folder holds another kind of run", where=run_dir, got=got, fix=fix)
-    return folders[JOB]
-
-
-def _choose_repetition(
-    values: ScriptConfig, run_dir: str, placement: PlacementOptions, *, again: bool
-) -> int:
-    last = _find_last_job(run_dir)
-    if last is None:
-        return 0
-    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url)
-    # Another command may have overwritten what an earlier job of this one wrote.
-    if replace(earlier, repetition=0) != values:
-        return earlier.repetition + 1
-    if last.manifest() is None:
-        return earlier.repetition
-    modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
-    recorded = read_last_modules(last)
-    changes = [path for path, digest in modules.digests(last.job).items() if recorded.get(path) != digest]
-    if changes:
-        print_note(f"the command runs again, since its code has changed: {describe_changes(sorted(changes))}")
-    return earlier.repetition + 1 if changes or again else earlier.repetition
 
 
 def _complete_flags(values: ScriptConfig, flags: Sequence[TypedFlag]) -> list[TypedFlag]:

@@ -17,7 +17,8 @@ from tokenmill.api.driving import RecipeRun, RunMode
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, output_of_function, print_warning
 from tokenmill.api.placement import PlacementOptions, uses_sbatch
-from tokenmill.api.submitting import JOB, load_script, name_run, start_script
+from tokenmill.api.script_changes import JOB
+from tokenmill.api.submitting import load_script, name_run, start_script
 from tokenmill.cli.command import Output, SetOption, command, print_json_error, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.recipe_flags import RecipeCommand, current_line
