@@ -108,6 +108,7 @@ class PlacementKeywords(TypedDict, total=False):
     executor: str
     site: PathLike
     workers: int
+    requeue: bool
     account: str
     partition: str
     qos: str

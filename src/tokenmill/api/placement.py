@@ -151,6 +151,13 @@ class PlacementOptions(SbatchOptions):
         int,
         typer.Option("--workers", min=0, help="Maximum processes or MPI ranks; 0: one per core."),
     ] = 0
+    requeue: Annotated[
+        bool | None,
+        typer.Option(
+            "--requeue/--no-requeue",
+            help="With --executor allocation, requeue the SLURM job when its time runs out after progress.",
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -208,8 +215,10 @@ def make_executor(
     cls = executor_class(name)
     parameters = inspect.signature(cls).parameters
     _check_options(placement, cls)
+    _check_requeue(placement, cls)
     system.allow_usual_open_files()  # tasks inherit the limit
     offered: dict[str, Any] = {"only_look": only_look, "run_url": storage.absolute(run_dir)}
+    offered["requeue"] = bool(placement.requeue)
     if placement.workers or _is_required(parameters.get("workers")):
         offered["workers"] = placement.workers or system.count_cores()
     if placement.site or _is_required(parameters.get("site")):
@@ -276,6 +285,23 @@ def _check_options(placement: PlacementOptions, cls: Any) -> None:
     if placement.begin and not command_line.pin_time(placement.begin):
         expected = "HH:MM, YYYY-MM-DD[THH:MM], now+2hours, noon, midnight or tomorrow"
         raise ConfigError("not a time", where="--begin", expected=expected, got=placement.begin)
+
+
+def _check_requeue(placement: PlacementOptions, cls: Any) -> None:
+    """Say what becomes of ``--requeue``, an option of ``sbatch`` too, with an executor that lacks it."""
+    if placement.requeue is None or _takes_option(cls, "requeue"):
+        return
+    if not uses_sbatch(placement):
+        if placement.requeue:
+            warn_once(
+                f"--requeue has no effect with --executor {placement.executor_name}; "
+                "only --executor allocation requeues its own SLURM job"
+            )
+        return
+    fact = "on SLURM, a run is resubmitted after time limits, preemptions and lost nodes"
+    if not placement.requeue:
+        raise ConfigError(f"--no-requeue is not possible: {fact}", where="--no-requeue", fix="leave it out")
+    warn_once(f"--requeue is not needed: {fact}")
 
 
 def load_placed_site(placement: PlacementOptions) -> Site | None:
@@ -437,7 +463,11 @@ def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
     if placement.executor:
         return replace(placement, site=old.site, **options)
     chosen = replace(
-        old, site=placement.site or old.site, workers=placement.workers or old.workers, **options
+        old,
+        site=placement.site or old.site,
+        workers=placement.workers or old.workers,
+        requeue=placement.requeue,  # it is never saved, since it belongs to one batch script
+        **options,
     )
     return chosen if "." in chosen.executor else _imply_slurm(chosen, placement)
 

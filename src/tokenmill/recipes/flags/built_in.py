@@ -40,7 +40,6 @@ BUILT_IN = (
         "the same command continues a run where it stopped, and another --run-dir begins anew",
         "true yes 1 auto latest",
     ),
-    BuiltIn("requeue", "*", "on SLURM, a run is resubmitted after time limits, preemptions and lost nodes"),
     BuiltIn("dedup deduplicate minhash", "minhash", "this recipe deduplicates with MinHash", "true minhash"),
     BuiltIn("flash-attention flash-attn use-flash-attn use-flash-attention", "training", _ATTENTION),
     BuiltIn("attn-implementation", "training", _ATTENTION, "sdpa flash_attention_2"),

@@ -454,7 +454,6 @@ _ADVICE = {
     "use-vllm": "leave it out: tokenmill samples with its own engine",
     "overwrite overwrite-output-dir": "leave it out: changed jobs run again; a new --run-dir begins anew",
     "max-prompt-length": "--max-length N drops longer rows",
-    "requeue": "leave it out: a run is resubmitted after time limits, preemptions and lost nodes",
     "slurm cluster": "--partition NAME or --site NAME submits to SLURM",
 }
 """Names that a recipe may lack -> the way to do the same thing."""
