@@ -21,6 +21,7 @@ class BuildPackage(build_py):
             return
         package = Path(self.build_lib, "tokenmill")
         shutil.rmtree(package, ignore_errors=True)
+        shutil.rmtree(Path(self.build_lib, "hydra_plugins"), ignore_errors=True)
         super().run()
         _record_commit(package)
 

@@ -49,7 +49,7 @@ command -v "$python" >/dev/null 2>&1 ||
 wanted=$("$python" - constraints.txt pyproject.toml <<'CODE'
 import hashlib, pathlib, sys, tomllib
 project = tomllib.loads(pathlib.Path(sys.argv[2]).read_text())["project"]
-parts = [project["dependencies"], project["optional-dependencies"], sys.version_info[:3]]
+parts = [project["dependencies"], project["optional-dependencies"], project["entry-points"], sys.version_info[:3]]
 text = pathlib.Path(sys.argv[1]).read_text() + repr(parts)
 print(hashlib.sha256(text.encode()).hexdigest())
 CODE

@@ -3,8 +3,9 @@
     submit ─▶ pickles in submitit's folder ─▶ a group of calls ─▶ a detached map, or a script for a gang
     ``executor``, ``parameters``              ``groups``          ``starting``
 
-There is no entry point, so a program that imports submitit itself is not affected. Calls import this package
-on the nodes, which is why only ``starting`` imports the rest of tokenmill.
+A program that imports submitit itself gets here only with ``cluster="tokenmill"``, through the module
+``tokenmill_submitit``. ``hydra_sweep`` submits the jobs of a Hydra sweep. Calls import this package on the
+nodes, which is why only ``starting`` imports the rest of tokenmill.
 """
 
 from typing import Any

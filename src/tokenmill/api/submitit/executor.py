@@ -6,6 +6,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import submitit
@@ -15,9 +16,12 @@ from tokenmill.api.submitit.groups import CallGroup, gather, mark_pending
 from tokenmill.api.submitit.jobs import PooledJob
 from tokenmill.api.submitit.parameters import CallRequest, build_request, check_names, refuse
 from tokenmill.base.internals import read_internal, require_internal
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, VersionError
 
 __all__: list[str] = []
+
+PLUGIN_NAME = "tokenmill"
+_PLUGIN_SITE = f"{PLUGIN_NAME}_site"
 
 # If submitit no longer called these overrides, each call would become a SLURM job of its own.
 require_internal("submitit.SlurmExecutor._internal_process_submissions", "submitit's executors")
@@ -104,7 +108,8 @@ class AutoExecutor(submitit.AutoExecutor):
 
     Args:
         folder: for pickles and logs, as in submitit. The runs are in its subfolder ``runs``.
-        cluster: ``slurm`` by default, if that is installed. Any other is left to submitit's own executor.
+        cluster: ``slurm`` by default, if that is installed; ``tokenmill`` means the same. Any other is
+            left to submitit's own executor.
         site: a site's name or file, for its account, container, packing and notifications.
         kwargs: as in submitit, such as ``slurm_max_num_timeout``.
     """
@@ -112,6 +117,8 @@ class AutoExecutor(submitit.AutoExecutor):
     def __init__(
         self, folder: str | Path, cluster: str | None = None, *, site: str = "", **kwargs: Any
     ) -> None:
+        if site and cluster == PLUGIN_NAME:
+            kwargs[_PLUGIN_SITE] = site
         super().__init__(folder, cluster or ("slurm" if site else None), **kwargs)
         theirs = read_internal(self, "submitit.AutoExecutor._executor", "submitit's executors")
         if type(theirs) is submitit.SlurmExecutor:
@@ -124,3 +131,41 @@ class AutoExecutor(submitit.AutoExecutor):
             ours.site = site
             ours.parameters = self.parameters
             self._executor = ours
+
+
+def build_for_plugin(folder: str | Path, frame: FrameType | None) -> PoolingExecutor:
+    """Return the executor of a ``submitit.AutoExecutor`` with ``cluster="tokenmill"``.
+
+    submitit gives a plugin only the options with the plugin's own prefix, and drops ``slurm_partition`` and
+    its like in silence. So this finds the ``AutoExecutor`` among the callers of ``frame``, reads its
+    arguments, and makes ``slurm`` its cluster.
+
+    Raises:
+        ConfigError: an argument with the prefix ``tokenmill_`` is unknown.
+        VersionError: submitit builds its plugins in another way.
+    """
+    while frame and frame.f_code is not submitit.AutoExecutor.__init__.__code__:
+        frame = frame.f_back
+    if frame is None or not {"self", "kwargs"} <= frame.f_locals.keys():
+        raise VersionError(
+            "tokenmill's plugin cannot read the arguments of submitit.AutoExecutor",
+            where=f"submitit {submitit.__version__}",
+            fix="write `from tokenmill import submitit`, and leave out the argument `cluster`",
+        )
+    arguments = dict(frame.f_locals["kwargs"])
+    site = arguments.pop(_PLUGIN_SITE, "")
+    slurm_arguments = {}
+    for name, value in arguments.items():
+        prefix, _, option = name.partition("_")
+        if prefix == PLUGIN_NAME:
+            raise ConfigError(
+                "unknown argument of AutoExecutor",
+                where=name,
+                expected=f"{_PLUGIN_SITE}, or an argument of SLURM's executor such as slurm_max_num_timeout",
+            )
+        if prefix == "slurm":
+            slurm_arguments[option] = value
+    executor = PoolingExecutor(folder, **slurm_arguments)
+    executor.site = site
+    frame.f_locals["self"].cluster = "slurm"
+    return executor

@@ -20,6 +20,8 @@ __all__: list[str] = []
 QUIET_SECONDS = 1.0
 MAX_GATHER_SECONDS = 30.0
 _NOT_OWN = sys.stdlib_module_names | {"tokenmill", "__main__", "__mp_main__"}
+_PLUGINS = ("tokenmill_submitit", "hydra_plugins.tokenmill_launcher")
+"""Our modules outside of the package. An editable installation has them outside of site-packages too."""
 JOB_IDS = "submitit_jobs.txt"
 """The file of a run that lists its jobs."""
 
@@ -75,7 +77,7 @@ def _list_own_modules() -> list[str]:
     """Return a dotted name in each imported module that may be the user's, which gets it frozen."""
     names = []
     for name, module in sys.modules.copy().items():
-        if name.partition(".")[0] in _NOT_OWN:
+        if name.partition(".")[0] in _NOT_OWN or name in _PLUGINS:
             continue
         path = getattr(module, "__dict__", {}).get("__file__")
         if path and "-packages/" not in path:
