@@ -598,7 +598,6 @@ ANSWERS = {
     "continue-pretraining --data a.jsonl:4,b.jsonl:1": "--data a.jsonl --general b.jsonl --replay-share 0.2`",
     "sft --lora --packing=false --save-strategy epoch": "2 flags cannot be used",
     "own-model --epochs 2": "--max-epochs N limits",
-    "own.yaml -p cpu --dependency afterok:1": ":1 -p cpu --wrap 'tokenmill run own.yaml -p cpu --detach'",
     "own.yaml --colour red": "`tokenmill fields own.yaml read`",
     "own.yaml -o x.jsonl -o y.jsonl": "--output is given more than once",
     "sft --lr 1e-4 --learning-rate 1e-5": "--lr is given more than once",
@@ -705,11 +704,6 @@ def test_the_task_list_of_lm_eval_names_our_command():
 @pytest.mark.usefixtures("project")
 def test_an_export_to_ollama_names_its_format():
     assert "--format ollama; then: ollama create mine" in invoke("export a ollama://mine", 1)
-
-
-@pytest.mark.usefixtures("project")
-def test_a_dependency_offers_no_command_that_cannot_work():
-    assert "try `sbatch" not in invoke("run own.yaml -p x --dependency afterok:3 -o all.jsonl", 2)
 
 
 @pytest.mark.usefixtures("project")

@@ -109,6 +109,7 @@ class PlacementKeywords(TypedDict, total=False):
     site: PathLike
     workers: int
     requeue: bool
+    dependency: str
     account: str
     partition: str
     qos: str

@@ -43,6 +43,7 @@ from tokenmill.api.removal.starting import refuse_changed_runs
 from tokenmill.api.resuming.request import Resumption, continue_trainings
 from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
 from tokenmill.api.run_notices import (
+    announce_dependency,
     check_admission,
     print_outlook,
     print_stops,
@@ -317,6 +318,7 @@ def _make_checked_executor(run: RecipeRun, manner: RunMode, placement: Placement
     if freezer := ExecutorAdapter(executor).freezer:
         freezer.code.keeps_snapshot = run.keeps_code
     check_kind(manner.controller, executor)
+    announce_dependency(placement.dependency, executor, detach=manner.detach)
     return executor
 
 

@@ -29,6 +29,7 @@ from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import DefaultSite, Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.task_process import redactor
+from tokenmill.executors.waiting.dependency import parse_dependency, read_open_dependency, set_dependency
 from tokenmill.inputs.named_files import load_hardware, named_files
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site
@@ -158,6 +159,14 @@ class PlacementOptions(SbatchOptions):
             help="With --executor allocation, requeue the SLURM job when its time runs out after progress.",
         ),
     ] = None
+    dependency: Annotated[
+        str | None,
+        typer.Option(
+            "--dependency",
+            metavar="TYPE:ID",
+            help="Start after other SLURM jobs or runs, as in afterok:1234 or afterok:runs/data.",
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -173,7 +182,7 @@ class PlacementOptions(SbatchOptions):
     @property
     def is_given(self) -> bool:
         """Whether an option says where the jobs run."""
-        return bool(self.executor or self.site or self.sbatch_options)
+        return bool(self.executor or self.site or self.sbatch_options or self.dependency)
 
     @property
     def executor_name(self) -> str:
@@ -241,7 +250,7 @@ def _is_required(parameter: inspect.Parameter | None) -> bool:
 
 
 def _takes_option(cls: Any, option: str) -> bool:
-    if option in SbatchOptions.__annotations__:
+    if option in SbatchOptions.__annotations__ or option == "dependency":
         # The first test spares a run on this machine the import of the SLURM back end.
         return cls is not ProcessesExecutor and issubclass(cls, executor_class(_SLURM))
     return option in inspect.signature(cls).parameters
@@ -254,7 +263,8 @@ def uses_sbatch(placement: PlacementOptions) -> bool:
 
 def _list_options(placement: PlacementOptions) -> list[str]:
     """Return the names of the given options that only some executors have."""
-    return [*(name for name in ("site", "workers") if getattr(placement, name)), *placement.sbatch_options]
+    names = [name for name in ("site", "workers", "dependency") if getattr(placement, name)]
+    return [*names, *placement.sbatch_options]
 
 
 def _spell(option: str) -> str:
@@ -282,6 +292,7 @@ def _check_options(placement: PlacementOptions, cls: Any) -> None:
                 got=repr(value),
                 fix=fix,
             )
+    parse_dependency(placement.dependency or "")
     if placement.begin and not command_line.pin_time(placement.begin):
         expected = "HH:MM, YYYY-MM-DD[THH:MM], now+2hours, noon, midnight or tomorrow"
         raise ConfigError("not a time", where="--begin", expected=expected, got=placement.begin)
@@ -312,7 +323,7 @@ def load_placed_site(placement: PlacementOptions) -> Site | None:
     Raises:
         ConfigError: there is no such site, or its file is wrong.
     """
-    if not (placement.site or placement.sbatch_options or placement.executor == _SLURM):
+    if not (placement.site or placement.sbatch_options or placement.executor_name == _SLURM):
         return None
     if placement.site:
         site = recipes.load_site(placement.site)
@@ -387,6 +398,7 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
     if storage.exists(_placement_url(run_dir)):
         _warn_of_queued_jobs(run_dir, placement)
     _save_sbatch_options(run_dir, placement)
+    _save_dependency(run_dir, placement)
     value = {"executor": placement.executor_name, "site": site, "workers": placement.workers}
     storage.write_atomic(_placement_url(run_dir), storage.dump_json(value))
     if site:
@@ -394,6 +406,15 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
         prices = Prices(core_hour=values.core_hour_cost, gpu_hour=values.gpu_hour_cost)
         record_prices(run_dir, prices)
         storage.write_atomic(_site_copy(run_dir, site), _site_without_webhooks(site, values))
+
+
+def _save_dependency(run_dir: str, placement: PlacementOptions) -> None:
+    """Record a typed dependency. Without the option, a run on SLURM keeps the dependency that it has."""
+    if placement.dependency is not None:
+        set_dependency(run_dir, placement.dependency)
+    elif (dependency := read_open_dependency(run_dir)) and str(dependency) and not uses_sbatch(placement):
+        warn_once(f"the run has left SLURM, and no longer waits for {dependency}")
+        set_dependency(run_dir, "")
 
 
 def _sbatch_options_url(run_dir: str) -> str:
@@ -467,6 +488,7 @@ def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
         site=placement.site or old.site,
         workers=placement.workers or old.workers,
         requeue=placement.requeue,  # it is never saved, since it belongs to one batch script
+        dependency=placement.dependency,  # it has its own record
         **options,
     )
     return chosen if "." in chosen.executor else _imply_slurm(chosen, placement)
@@ -490,7 +512,11 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
         _spell(name if value else f"no_{name}") if isinstance(value, bool) else f"{_spell(name)}={value}"
         for name, value in placement.sbatch_options.items()
     ]
-    if words and lacks_module(run_dir, command_line.__name__):
+    lacks_option = bool(words) and lacks_module(run_dir, command_line.__name__)
+    if placement.dependency is not None and lacks_module(run_dir, set_dependency.__module__):
+        words.append(f"--dependency={placement.dependency}")
+        lacks_option = True
+    if lacks_option:
         raise ConfigError(
             "the run's frozen code is from a release that does not have this option",
             where=shlex.join(words),

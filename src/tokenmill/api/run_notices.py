@@ -17,7 +17,7 @@ from tokenmill.api.options import (
     stdout_to_stderr,
 )
 from tokenmill.api.placement import site_of
-from tokenmill.errors import FixScope
+from tokenmill.errors import ConfigError, FixScope
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
@@ -39,6 +39,19 @@ def check_admission(
     sys.stderr.writelines(f"warning: {line}\n" for line in find_site_conflicts(recipe, run_dir, executor))
     for line in admit_run(recipe, run_dir, executor, controller, detach=detach):
         print(f"warning: {line}", file=sys.stderr)
+
+
+def announce_dependency(dependency: str | None, executor: Executor, *, detach: bool) -> None:
+    """Say what a typed ``--dependency`` does; raises ``ConfigError`` if nothing could start the run later."""
+    if not dependency:
+        return
+    if detach and not site_of(executor).nodes_can_submit:
+        raise ConfigError(
+            "a small job submits the run after its dependency, but the site has nodes_can_submit: false",
+            where="--dependency, --detach",
+            fix="leave out --detach, and let the command run on a login node, as in tmux",
+        )
+    print(f"the run's jobs are submitted when this dependency is fulfilled: {dependency}", file=sys.stderr)
 
 
 def warn_of_requests(recipe: Recipe, run_dir: str, executor: Executor) -> bool:

@@ -177,8 +177,6 @@ class SplitLine:
     ) -> list[yaml_values.Override]:
         """Return the overrides that the flags stand for in a recipe, before the ``later`` ones."""
         hide_in_streams(build_redactor([{flag.name: list(flag.words)} for flag in self.flags], {}, ()).text)
-        # The command that is offered for --dependency detaches, so it could not write the file.
-        has_no_correction = self.output_file and any(flag.name == "dependency" for flag in self.flags)
         return resolve_flags(
             values,
             self.flags,
@@ -186,7 +184,7 @@ class SplitLine:
             own=self.own_options,
             is_plan=is_plan,
             later=later,
-            command=() if has_no_correction else self.typed,
+            command=self.typed,
         )
 
 

@@ -1,8 +1,9 @@
 """``tokenmill run``."""
 
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from typing import Annotated
 
 import typer
 
@@ -23,6 +24,7 @@ from tokenmill.cli.command import (
 )
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 
@@ -34,6 +36,15 @@ class RunOptions(RunMode):
     """Options of ``run``, with those that the other commands which start a run lack."""
 
     sweep: SweepOption = None
+    after: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--after",
+            metavar="RUN",
+            help="With --detach, let SLURM give this command once a run or a job id has succeeded, so that "
+            "the command can read its results. Can be repeated.",
+        ),
+    ] = None
 
 
 @recipe_command
@@ -52,6 +63,8 @@ def run(
     `tokenmill run RECIPE --help` lists the flags of a recipe, and those of sbatch, such as --nodes and
     --time.
     """
+    if manner.after and _postpone(recipe, run_dir, overrides, manner, placement, output):
+        return
     runs_here = placement.executor_name == ProcessesExecutor.name and not manner.dry_run
     with importing_torch_ahead() if runs_here and _reads_given_model(recipe) else nullcontext():
         later = [*parse_overrides(overrides), *recipes.overrides_of_options(manner.sweep or ())]
@@ -74,6 +87,35 @@ def run(
         start_run(loaded, manner, placement, telling, output)
     if line.output_file and not manner.dry_run:
         write_documents(folder, line.output_file, output, keeps_columns=line.keeps_columns)
+
+
+def _postpone(
+    recipe: str,
+    run_dir: str | None,
+    overrides: list[str] | None,
+    manner: RunOptions,
+    placement: PlacementOptions,
+    output: Output,
+) -> bool:
+    """Leave the command to a SLURM job as ``--after`` asks; False if the command is to run now."""
+    from tokenmill.cli.after import postpone_command  # deferred: it imports the SLURM back end
+
+    if manner.dry_run:
+        print_note("--after has no effect on a dry run, which reads the inputs as they are now")
+        return False
+    line = current_line()
+    if line.output_file or not (manner.detach or manner.controller != "process"):
+        raise ConfigError(
+            "a command that SLURM gives later cannot wait for its run",
+            where="--after",
+            fix="leave out --output FILE" if line.output_file else "add --detach",
+        )
+    # Find a mistake in the recipe's name or flags now, as far as that needs no input.
+    recipes.find_recipe(recipe)
+    with suppress(InputError):
+        read_flag_overrides(recipe, placement, parse_overrides(overrides), is_plan=False)
+    folder = line.choose_run_dir(recipe, run_dir)
+    return postpone_command(manner.after or (), line.typed[1:], placement, folder, output)
 
 
 def write_documents(run_dir: str, path: str, output: Output, *, keeps_columns: bool) -> None:

@@ -92,6 +92,13 @@ class ExecutorAdapter:
         """The policy that keeps the run within the user's limits."""
         return self.executor.limit_policy if isinstance(self.executor, capabilities.HasLimitPolicy) else None
 
+    @cached_property
+    def dependency_watch(self) -> capabilities.AwaitsDependency | None:
+        """The watch that keeps launches back until the run's dependency is fulfilled."""
+        if isinstance(self.executor, capabilities.HasDependencyWatch):
+            return self.executor.dependency_watch
+        return None
+
     @property
     def last_queue(self) -> QueueAnswer | None:
         """The scheduler's answer to the last poll."""

@@ -247,6 +247,23 @@ class RunsControllers(Protocol):
         """Keep a controller queued that replaces the one with this job id if that dies inside the block."""
 
 
+class AwaitsDependency(Protocol):
+    """Follows the ``--dependency`` of a run."""
+
+    is_waiting: bool
+    """Whether the last call of ``allows_launch`` has kept a job waiting."""
+
+    def allows_launch(self, run_url: str) -> bool:
+        """Return whether the run has no open dependency; raises ``SubmissionError`` if it never will."""
+
+
+@runtime_checkable
+class HasDependencyWatch(Protocol):
+    """An executor whose runs can wait for other jobs and runs."""
+
+    dependency_watch: AwaitsDependency
+
+
 @runtime_checkable
 class SharesAllocations(Protocol):
     """An executor that can queue several jobs as one."""

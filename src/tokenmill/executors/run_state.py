@@ -8,6 +8,7 @@ from tokenmill import storage
 from tokenmill.executors.activity import Activity, activity_of, resume_hint
 from tokenmill.executors.documents.stalls import read_stall
 from tokenmill.executors.launch import is_queued
+from tokenmill.executors.waiting.dependency import RunDependency, read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.executors.waiting.submissions import QueueAnswer, submission_of
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
@@ -107,13 +108,13 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         progress = {} if message else read_progress(folder, leased)
         message = message or str(progress.get("text", ""))
     elif activity.kind == "ended" and not driven:
-        is_continued = queue is not None and queue.has_controller()
-        state = state if is_continued else "stopped"
-        message = (
-            "; ".join(filter(None, ["a queued controller continues it", _read_refusal(folder)]))
-            if is_continued
-            else _stopped_message(folder, launch, message)
-        )
+        if queue is not None and queue.has_controller():
+            message = "; ".join(filter(None, ["a queued controller continues it", _read_refusal(folder)]))
+        else:
+            state, message = "stopped", _stopped_message(folder, launch, message)
+    elif not launch and (dependency := read_open_dependency(folder.run_url)):
+        is_continued = driven or (queue is not None and queue.has_controller())
+        state, message = _unsubmitted_state(folder, state, dependency, is_continued=is_continued)
     elif activity.kind == "running" and folder.job.layout == "gang":
         state, message = "running", message or "its nodes are allocated, and its ranks are starting"
     elif activity.kind != "queued" and (refusal := _read_refusal(folder)):
@@ -135,6 +136,18 @@ def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | Non
         is_stalled=progress.get("is_stalled", False),
         activity=activity.kind if has_queue else "",
     )
+
+
+def _unsubmitted_state(
+    folder: JobFolder, state: State, dependency: RunDependency, *, is_continued: bool
+) -> tuple[State, str]:
+    """State and message of a job whose run waits for its ``--dependency``."""
+    refusal = _read_refusal(folder)
+    if refusal:
+        return (state if is_continued else "stopped"), refusal
+    if state == "waiting":  # for a job of its own run, which has the message
+        return state, ""
+    return state, f"it is submitted after {dependency}"
 
 
 def _with_last_failure(folder: JobFolder, message: str) -> str:

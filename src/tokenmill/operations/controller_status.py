@@ -34,8 +34,8 @@ def find_controller(queue: QueueAnswer) -> ControllerStatus | None:
     found = [(each, job) for each, job in found if not job.is_ending]
     if not found:
         return ControllerStatus(state="none" if all(map(queue.is_visible, controllers)) else "unknown")
-    # A standby is the controller once it runs, or when no other is left.
-    found.sort(key=lambda pair: (not pair[1].is_running, pair[0].is_standby))
+    # A standby is the controller once it runs, or when no other is left. A dependency job drives nothing.
+    found.sort(key=lambda pair: (pair[0].kind == "dependency", not pair[1].is_running, pair[0].is_standby))
     controller, job = found[0]
     standbys = [other.job_id for each, other in found[1:] if each.is_standby and not other.is_running]
     reason = job.reason if job.state == "PENDING" else job.state

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from tokenmill import storage
 from tokenmill.backends.slurm.cluster.quotes import record_controller_start, record_quotes
 from tokenmill.backends.slurm.cluster.user_limits import seconds_of
+from tokenmill.backends.slurm.commands.awaited_runs import list_dependency_ids, poll_run
 from tokenmill.backends.slurm.commands.client import cancel_jobs, run_client, submit
 from tokenmill.backends.slurm.commands.clusters import current_cluster
 from tokenmill.backends.slurm.commands.headers import read_headers, read_token
@@ -39,6 +40,7 @@ from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.waiting.dependency import read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
@@ -51,12 +53,12 @@ from tokenmill.storage.sharing import user_name
 
 __all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 
-_SIZE = GangPart(ranks=1, memory_bytes=1000 * 2**20)
+SIZE = GangPart(ranks=1, memory_bytes=1000 * 2**20)
 MAX_STANDBYS = 10
 """Standbys in an hour after which the controller is taken to die of its own fault."""
 _STANDBY_POLLS = 6
 """Polls between tries to queue a standby that SLURM has not taken, as while it is down."""
-_REMOTE_POLLS = 60
+REMOTE_POLLS = 60
 """Polls between two gates while all work is on other clusters, for whose jobs a gate cannot wait."""
 NOTICE_SECONDS = 120
 """Notice before the time limit: enough to submit the successor while the scheduler is slow."""
@@ -66,9 +68,12 @@ _MIN_SECONDS = 300
 """The least time that a controller accepts before a maintenance: its notice, and minutes to work."""
 _STANDBY_GROWTH = 4
 """A gate may die of its time limit, as while it lists a crawl. So its standby gets this many times more."""
+DEPENDENCY_KIND = "dependency"
+"""The kind of the job that waits for a run's ``--dependency``, and then only creates ``FULFILLED_MARK``."""
+FULFILLED_MARK = "fulfilled"
 
 
-class _Submitter(Protocol):
+class Submitter(Protocol):
     """The part of ``executor.SlurmExecutor`` that controllers use."""
 
     poll_seconds: float
@@ -94,7 +99,7 @@ class Controller:
 
     run_url: str
     kind: str
-    """job or gate."""
+    """job, gate or dependency."""
     token: str
     """Unique name: eight hexadecimal digits."""
     is_standby: bool = False
@@ -105,6 +110,8 @@ class Controller:
     """Time limit if it is a gate, unless controllers get less."""
     delay_seconds: int = 0
     """Time from its submission to its earliest start, if it is a gate."""
+    dependency: str = ""
+    """The user's dependency, if it is a dependency job."""
 
     @property
     def name(self) -> str:
@@ -117,7 +124,7 @@ class Controller:
         return storage.join(self.run_url, "controllers", self.token)
 
 
-def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) -> list[str]:
+def _header(controller: Controller, executor: Submitter, after: Sequence[str]) -> list[str]:
     site = executor.fitted_site.for_controller()
     flags: Flags = {
         "job-name": controller.name,
@@ -133,16 +140,26 @@ def _header(controller: Controller, executor: _Submitter, after: Sequence[str]) 
         "exclude": ",".join(controller.exclude),
         "requeue": True,  # restart the driver if its node fails
     }
+    if controller.dependency:
+        flags |= {"dependency": controller.dependency, "kill-on-invalid-dep": "yes", "signal": ""}
     seconds = 60 * (executor.controller_seconds // 60)  # rounding up could exceed a limit
-    flags = request_flags(Need(kind="controller", part=_SIZE, seconds=seconds), site, flags)
-    if controller.kind == "gate":  # also if the site's flags give every job a time
+    flags = request_flags(Need(kind="controller", part=SIZE, seconds=seconds), site, flags)
+    if controller.kind != "job":  # also if the site's flags give every job a time
         flags["time"] = str(max(1, min(controller.gate_seconds, executor.controller_seconds) // 60))
         flags.pop("time-min", None)
         if controller.delay_seconds:
             flags["begin"] = f"now+{controller.delay_seconds}"
-        elif not after and len(executor.fitted_site.clusters) > 1:
-            flags["begin"] = f"now+{math.ceil(_REMOTE_POLLS * executor.poll_seconds)}"
+        elif controller.kind == "gate" and not after and _awaits_unlisted_work(controller, executor):
+            flags["begin"] = f"now+{math.ceil(REMOTE_POLLS * executor.poll_seconds)}"
     return [header_line(*flag) for flag in flags.items()]
+
+
+def _awaits_unlisted_work(gate: Controller, executor: Submitter) -> bool:
+    """Return whether a gate may wait for something that is no job of its cluster, and so has to poll."""
+    if len(executor.fitted_site.clusters) > 1:
+        return True
+    dependency = read_open_dependency(gate.run_url)
+    return dependency is not None and any(poll_run(run).state == "active" for _, run in dependency.runs)
 
 
 def _has_script(run_url: str) -> bool:
@@ -151,15 +168,18 @@ def _has_script(run_url: str) -> bool:
     return any(kind.role == "script" for kind in kinds.values())
 
 
-def sample_header(executor: _Submitter) -> str:
+def sample_header(executor: Submitter) -> str:
     """Return the flags that a controller job of any run would have, as lines of a script."""
     return "\n".join(_header(Controller(run_url="/", kind="job", token="0" * 8), executor, ()))
 
 
-def controller_script(controller: Controller, executor: _Submitter, after: Sequence[str]) -> str:
+def controller_script(controller: Controller, executor: Submitter, after: Sequence[str]) -> str:
     """Batch script of a controller that starts once the job ids ``after`` have ended, in any state."""
     site = executor.fitted_site.for_controller()
     header = _header(controller, executor, after)
+    if controller.dependency:
+        mark = storage.local_path(storage.join(controller.url, FULFILLED_MARK))
+        return "\n".join(["#!/bin/bash", *header, f": >{shlex.quote(str(mark))}", ""])
     words = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
     lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
@@ -167,7 +187,7 @@ def controller_script(controller: Controller, executor: _Submitter, after: Seque
 
 
 def start_controller(
-    run_url: str, kind: str, executor: _Submitter, after: Sequence[str] = (), delay_seconds: int = 0
+    run_url: str, kind: str, executor: Submitter, after: Sequence[str] = (), delay_seconds: int = 0
 ) -> str:
     """Submit a controller for an existing run, to start after the job ids ``after``; returns its job id.
 
@@ -185,7 +205,18 @@ def start_controller(
     )
 
 
-def _new_controller(run_url: str, kind: str, executor: _Submitter) -> Controller:
+def start_dependency_job(run_url: str, dependency: str, executor: Submitter) -> str:
+    """Submit the job that waits for a dependency in sbatch's syntax, and return its token.
+
+    Raises:
+        SubmissionError: SLURM refused.
+    """
+    job = replace(_new_controller(run_url, DEPENDENCY_KIND, executor), dependency=dependency)
+    _submit(job, executor, ())
+    return job.token
+
+
+def _new_controller(run_url: str, kind: str, executor: Submitter) -> Controller:
     if not storage.is_local(run_url):
         raise ConfigError("a controller needs a run folder on a shared file system", got=run_url)
     run_url = storage.absolute(run_url)
@@ -193,7 +224,7 @@ def _new_controller(run_url: str, kind: str, executor: _Submitter) -> Controller
     return Controller(run_url=run_url, kind=kind, token=os.urandom(4).hex(), exclude=exclude)
 
 
-def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) -> str:
+def _submit(controller: Controller, executor: Submitter, after: Sequence[str]) -> str:
     path = storage.join(controller.url, "controller.sbatch")
     intent: dict[str, Any] = {"kind": controller.kind, "name": controller.name, "after": list(after)}
     intent |= {"owner": user_name(os.getuid()), "cluster": executor.cluster_name}
@@ -213,7 +244,7 @@ def _submit(controller: Controller, executor: _Submitter, after: Sequence[str]) 
 
 
 @contextlib.contextmanager
-def with_standby(run_url: str, kind: str, executor: _Submitter, job_id: str) -> Iterator[None]:
+def with_standby(run_url: str, kind: str, executor: Submitter, job_id: str) -> Iterator[None]:
     """Keep a standby queued while the controller with this job id runs the block.
 
     The standby stays only if the block is interrupted or loses the storage. Any other error would recur.
@@ -310,7 +341,7 @@ def _count_recent_standbys(run_url: str) -> int:
     return sum(age is not None and age < 3600 for age in ages)
 
 
-def leave_gate(run_url: str, executor: _Submitter) -> str:
+def leave_gate(run_url: str, executor: Submitter) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
     if not _has_open_job(run_url):
         return ""
@@ -345,7 +376,7 @@ def _are_pending(names: Sequence[str]) -> bool:
     return bool(names) and bool(run_client([*query, f"--name={','.join(names)}"]).strip())
 
 
-def hand_over(run_url: str, kind: str, executor: _Submitter) -> str:
+def hand_over(run_url: str, kind: str, executor: Submitter) -> str:
     """Submit the next controller of a run; returns its job id, or nothing if the run needs none.
 
     Raises:
@@ -397,14 +428,15 @@ def _has_open_job(run_url: str) -> bool:
     return not all(folder.is_cancelled() for folder in _list_incomplete(run_url))
 
 
-def _awaited_ids(run_url: str, executor: _Submitter) -> list[str]:
-    """Ids of the run's queued and running jobs."""
+def _awaited_ids(run_url: str, executor: Submitter) -> list[str]:
+    """Ids of the run's queued and running jobs, and of those for which its dependency waits."""
     launches = [launch for folder in _list_incomplete(run_url) for launch in launches_of(folder)]
     live = executor.live(launches)
     waited = [launch for launch in launches if live is None or launch.token in live]
     # A job can depend only on those of its own cluster.
     waited = [each for each in waited if _is_on_current_cluster(each)]
-    return [job_id for launch in waited for job_id in executor.job_ids(launch)]
+    own_ids = [job_id for launch in waited for job_id in executor.job_ids(launch)]
+    return [*own_ids, *list_dependency_ids(run_url)]
 
 
 def controller_names(run_url: str) -> list[str]:

@@ -40,6 +40,7 @@ from tokenmill.backends.slurm.commands.routing import (
     on_its_cluster,
 )
 from tokenmill.backends.slurm.commands.states import obstacle_of
+from tokenmill.backends.slurm.dependency_watch import DependencyWatch
 from tokenmill.backends.slurm.packing import choice
 from tokenmill.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.backends.slurm.policy.time_limits import check_time_limits, within_time_limit
@@ -56,6 +57,7 @@ from tokenmill.backends.slurm.scripts.script import (
 from tokenmill.backends.slurm.sharing.submission import SlurmGroups
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.activity import unseen_launches
+from tokenmill.executors.capabilities import AwaitsDependency
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.demands import GroupSubmitter
 from tokenmill.executors.launch import Launch, Obstacle, record_intent
@@ -99,6 +101,7 @@ class SlurmExecutor(SlurmQueue):
         self.code = LaunchCode(site)
         self.limit_policy = RunPolicy(site, lambda: self._cluster, lambda: controller.sample_header(self))
         self.sharing: GroupSubmitter = SlurmGroups(self, lambda: self._cluster)
+        self.dependency_watch: AwaitsDependency = DependencyWatch(self)
         if fault := other_form(site.python, site.flags, site.srun_args):
             warn_once(f"site {site.name}: {fault}")
 

@@ -1,4 +1,4 @@
-"""Decides whether a launch goes to the executor now: by room, shared allocations and the user's limits."""
+"""Decides whether a launch goes to the executor now: by the run's dependency, room, sharing and limits."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -36,7 +36,10 @@ class LaunchAdmission:
             None if its job waits, runs in a shared allocation, or is given up, which marks it as ``lost``.
         """
         job = launch.folder.job
+        watch = self.adapter.dependency_watch
         try:
+            if watch and not watch.allows_launch(launch.folder.run_url):
+                return None
             launch = replace(launch, num_tasks=self.room.count_tasks(job, launch.num_tasks, live))
             launch = self.adapter.fit(launch)
             if not launch.num_tasks:  # it waits for GPUs or nodes
@@ -59,6 +62,9 @@ class LaunchAdmission:
 
     def is_queued(self, busy: Sequence[str], live: set[str]) -> bool:
         """Return whether there are jobs with work left, and all of them that fit are running or queued."""
+        watch = self.adapter.dependency_watch
+        if busy and watch and watch.is_waiting:  # a gate submits the jobs once the dependency is fulfilled
+            return True
         launched = [any(launch.token in live for launch in self.progress[name].launches) for name in busy]
         policy = self.adapter.limit_policy
         if policy and any(launched) and policy.leaves_rest_to_gate:

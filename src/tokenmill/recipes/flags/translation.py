@@ -143,19 +143,6 @@ def _join_trackers(overrides: list[Override]) -> list[Override]:
     return [*(each for each in overrides if each not in lists), Override.from_value(lists[0].key, names)]
 
 
-def _submit_after(dependency: TypedFlag, command: Sequence[str]) -> list[str]:
-    """Return a call of sbatch that starts a run after another job; empty if the run is not for SLURM.
-
-    The run's own jobs cannot have the dependency, since SLURM may forget that job before they are submitted.
-    """
-    options = re.findall(r" (--partition|--account|--qos|-[pAq])[ =](\S+)", " ".join(command))
-    if command[1] == "plan" or not (options or any(word.startswith("--site") for word in command)):
-        return []
-    wrapped = shlex.join([*(word for word in command if word != "--detach"), "--detach"])
-    place = [word for option in options for word in option]
-    return ["sbatch", f"--dependency={','.join(dependency.words)}", *place, "--wrap", wrapped]
-
-
 class _Translator:
     """The meanings of flags in one recipe."""
 
@@ -202,8 +189,6 @@ class _Translator:
         words = list(command) if len(self.corrections) == len(self.errors) else []
         for flag, correction in self.corrections.items():
             words = flag.replace_in(words, correction)
-        if words and (dependency := self.flags.get("dependency")) and dependency in self.corrections:
-            words = _submit_after(dependency, words)
         if words:
             error.add_note(f"try `{shlex.join(words)}`")
         raise error
@@ -464,8 +449,6 @@ class _Translator:
         if near in keys and not self._is_unique_key(near, flag):
             near = ""  # the corrected command would be refused too
         fix = find_advice(name, " ".join(flag.words)) or find_hint(name)
-        if name == "dependency":
-            self.corrections[flag] = []
         if name == "epochs" and self.outline.select_jobs("size"):
             fix = "--max-epochs N limits the passes over the data; --minutes N or --steps N sets the length"
         if not fix and near:

@@ -435,8 +435,6 @@ _ADVICE = {
     "token hf-token hub-token": "other users can read a command line, so set the variable HF_TOKEN instead",
     "dry-run": "leave it out: a plan runs nothing",
     "array": "--ntasks N sets the number of workers, which share the input among themselves",
-    "dependency": "a run is many SLURM jobs, so let one job wait and start it: sbatch --dependency=<value> "
-    "--wrap 'tokenmill run ... --partition NAME --detach'",
     "nice comment licenses tmp hint switches wckey prefer time-min threads-per-core": "write further flags "
     'of sbatch into your site file, as in flags: {<name>: "<value>"}',
     "reward-weights": "name the functions too: tokenmill run grpo --reward my.first,my.second "

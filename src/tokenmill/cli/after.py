@@ -1,0 +1,95 @@
+"""The option ``--after`` of ``run``, which leaves the whole command to a SLURM job."""
+
+import itertools
+import shlex
+from collections.abc import Sequence
+
+from tokenmill import storage
+from tokenmill.api.options import Output
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.backends.slurm.follower import list_active_runs, queue_follower
+from tokenmill.errors import ConfigError
+from tokenmill.executors.waiting.dependency import JOB_ID
+from tokenmill.run_folder.files.paths import is_run
+
+__all__: list[str] = []
+
+
+def postpone_command(
+    awaited: Sequence[str], typed: Sequence[str], placement: PlacementOptions, run_dir: str, output: Output
+) -> bool:
+    """Queue a job that gives the typed command later, and return True; False if nothing is left to wait for.
+
+    Args:
+        awaited: the values of ``--after``, which are folders of runs or ids of SLURM jobs.
+        typed: the words after ``tokenmill``.
+        placement: where the command's jobs will run.
+        run_dir: the folder that the command will create. The job's script and log are beside it.
+        output: how the job's id is printed.
+
+    Raises:
+        ConfigError: an awaited run does not exist, or the command cannot be left to SLURM.
+        JobError: an awaited run has stopped.
+    """
+    executor = _make_slurm_executor(placement)
+    job_ids = [word for word in awaited if JOB_ID.fullmatch(word)]
+    run_urls = [storage.absolute(word) for word in awaited if word not in job_ids]
+    for run_url in run_urls:
+        if not is_run(run_url):
+            raise ConfigError(
+                "there is no such run to wait for",
+                where="--after",
+                expected="the folder of a run that has been started, or the id of a SLURM job",
+                got=run_url,
+            )
+    if not storage.is_local(run_dir):
+        raise ConfigError("a run on SLURM needs a folder on a shared file system", got=run_dir)
+    active = list_active_runs(run_urls)
+    if not (active or job_ids):
+        return False
+
+    # SLURM judges its own jobs before the command starts, so only the runs are checked again.
+    arguments = [*_without_option(typed), *(f"--after={run_url}" for run_url in active)]
+    stem = f"{storage.local_path(storage.absolute(run_dir))}.after"
+    job_id = queue_follower(executor, arguments, job_ids, active, stem)
+    text = (
+        f"SLURM job {job_id} gives this command after {', '.join([*active, *job_ids])}, and writes to "
+        f"{shlex.quote(stem)}.log\nTo take the command back: scancel {job_id}"
+    )
+    output.show({"run": run_dir, "job_id": job_id, "log": f"{stem}.log"}, lambda: print(text), job_id)
+    return True
+
+
+def _make_slurm_executor(placement: PlacementOptions) -> SlurmExecutor:
+    executor = make_executor(placement)
+    if not isinstance(executor, SlurmExecutor):
+        raise ConfigError(
+            "only a command for SLURM can wait in its queue",
+            where="--after",
+            expected="--site NAME or --partition NAME",
+            got=f"--executor {placement.executor_name}",
+            fix="on this machine, join the two commands with &&",
+        )
+    if not site_of(executor).nodes_can_submit:
+        raise ConfigError(
+            "the command would submit jobs from a compute node, but the site has nodes_can_submit: false",
+            where="--after",
+            fix="join the two commands with &&, and let them run on a login node, as in tmux",
+        )
+    if placement.dependency:
+        raise ConfigError(
+            "SLURM may have forgotten the jobs of --dependency when the command is given",
+            where="--after, --dependency",
+            fix="give each run and each job id with --after",
+        )
+    return executor
+
+
+def _without_option(typed: Sequence[str]) -> list[str]:
+    """Return the words of a command without ``--after`` and its values."""
+    return [
+        word
+        for before, word in itertools.pairwise(["", *typed])
+        if before != "--after" and word.partition("=")[0] != "--after"
+    ]
