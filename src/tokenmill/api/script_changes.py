@@ -7,9 +7,10 @@ from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.script_code import ScriptCode
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.mapping.script import ScriptConfig
-from tokenmill.run_folder.changes import describe_changes, read_last_modules
+from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
@@ -32,6 +33,7 @@ def _find_last_job(run_dir: str) -> JobFolder | None:
 
 
 def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOptions, *, again: bool) -> int:
+    """Return the ``repetition`` of a command: that of the run's job to continue it, or the next to rerun."""
     last = _find_last_job(run_dir)
     if last is None:
         return 0
@@ -42,8 +44,7 @@ def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOp
     if last.manifest() is None:
         return earlier.repetition
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
-    recorded = read_last_modules(last)
-    changes = [path for path, digest in modules.digests(last.job).items() if recorded.get(path) != digest]
+    changes = ScriptCode(last.job, last.run_url, modules).list_changes()
     if changes:
-        print_note(f"the command runs again, since its code has changed: {describe_changes(sorted(changes))}")
+        print_note(f"the command runs again, since its code has changed: {describe_changes(changes)}")
     return earlier.repetition + 1 if changes or again else earlier.repetition

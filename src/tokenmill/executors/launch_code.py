@@ -28,7 +28,8 @@ class LaunchCode:
         if launch.recipe is None:
             return snapshot_path(run_url, read_frozen(run_url))
         if self._previewed is None or self._previewed[0] is not launch.recipe:
-            self._previewed = (launch.recipe, Snapshot(launch.recipe.in_order(), self._site).record)
+            snapshot = Snapshot(launch.recipe.in_order(), self._site, run_url)
+            self._previewed = (launch.recipe, snapshot.record)
         return snapshot_path(run_url, self._previewed[1])
 
     def has_module(self, launch: Launch, module: str) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.script_code import ScriptCode
 from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
 from tokenmill.run_folder.graph import Node, code_key, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -26,11 +27,17 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
     nodes = lay_out(recipe, run_url)
     # A job's identity has the label of its partner, so the partner is settled first.
     for job in sorted(recipe.in_order(), key=lambda job: bool(job.partner)):
-        digests = _select_code(job, modules.digests(job, recipe.jobs))
         folder = nodes[job.name].folder
-        if not digests:
-            continue
-        if files := _find_changes(job, _locate_work(nodes[job.name], run_url), digests):
+        if job.kind.role == "script":
+            script = ScriptCode(job, run_url, modules)
+            digests = script.code.digests
+            files = script.list_changes() if folder.done() else []  # an unfinished script resumes by itself
+        else:
+            digests = _select_code(modules.digests(job, recipe.jobs))
+            if not digests:
+                continue
+            files = _find_changes(_locate_work(nodes[job.name], run_url), digests)
+        if files:
             changes[job.name] = files
         elif not is_fresh(folder) or code_key(job.name) not in recipe.edits:
             continue
@@ -45,10 +52,8 @@ def with_label(recipe: Recipe, job: str, label: str) -> Recipe:
     return replace(recipe, edits={key: value for key, value in edits.items() if value})
 
 
-def _select_code(job: Job, digests: Mapping[str, str]) -> Mapping[str, str]:
+def _select_code(digests: Mapping[str, str]) -> Mapping[str, str]:
     """Leave out the data files beside the modules, which the job itself may write; they cause a warning."""
-    if job.kind.role == "script":
-        return digests
     return {name: digests[name] for name in digests if name.endswith(".py") or name.startswith("__main__.")}
 
 
@@ -61,10 +66,9 @@ def _locate_work(node: Node, run_url: str) -> JobFolder:
     return node.folder
 
 
-def _find_changes(job: Job, folder: JobFolder, digests: Mapping[str, str]) -> list[str]:
+def _find_changes(folder: JobFolder, digests: Mapping[str, str]) -> list[str]:
     """Compare with the code that a job last ran, since its user has chosen to continue with that."""
-    is_unfinished_script = job.kind.role == "script" and not folder.done()  # it resumes by itself
-    if is_fresh(folder) or is_unfinished_script:
+    if is_fresh(folder):
         return []
     return list_changed_modules(read_last_modules(folder), digests)
 
@@ -82,7 +86,7 @@ def _choose_label(
     if not (job.kind.writes_outside or job.kind.role == "script"):
         for label in ("", digest):
             folder = locate(label)
-            if not is_fresh(folder) and not _find_changes(job, folder, digests):
+            if not is_fresh(folder) and not _find_changes(folder, digests):
                 return with_label(recipe, job.name, label)
     if not is_edited:
         return recipe

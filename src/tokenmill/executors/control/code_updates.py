@@ -12,7 +12,7 @@ import logging
 import os
 import shlex
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.base import environment
@@ -26,6 +26,7 @@ from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill
 from tokenmill.executors.frozen.loader import active_snapshot
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import check_packages
+from tokenmill.executors.frozen.script_code import find_job_code
 from tokenmill.executors.frozen.snapshot import (
     FrozenCode,
     Snapshot,
@@ -75,25 +76,40 @@ def prepare_code(
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
     elif frozen is None or not (is_successor or freezer.code.keeps_snapshot):
-        frozen = _freeze(run_url, Snapshot(jobs, freezer.site), frozen)
+        frozen = _freeze(run_url, Snapshot(jobs, freezer.site, run_url), frozen)
     else:
         is_todays_code = False
         if os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
             check_packages(path, "driver" if is_successor and variable("SLURM_JOB_ID") else "submitter")
     modules = UserModules(folders)
-    for name, node in nodes.items():
-        digests = frozen.jobs.get(name, {}) if frozen else modules.digests(node.job, jobs)
-        if not frozen:  # else each launch records them, since queued tasks keep their snapshot
-            record_modules(node.folder, digests)
-        if not is_successor:
-            warn_of_changed_modules(name, nodes, digests)
+    digests = frozen.jobs if frozen else _record_todays_code(run_url, nodes, jobs, modules)
+    if not is_successor:
+        for name in nodes:
+            warn_of_changed_modules(name, nodes, digests.get(name, {}))
     has_work = not all(has_manifest(node.folder.url) for node in nodes.values())
     if is_todays_code and has_work and is_run(run_url):
         record_software(run_url, jobs, modules, executor.name, frozen.snapshot if frozen else "")
 
 
+def _record_todays_code(
+    run_url: str, nodes: Mapping[str, Node], jobs: Sequence[Job], modules: UserModules
+) -> dict[str, Mapping[str, str]]:
+    """Record and return the digests of each job. With a snapshot, each launch records them instead."""
+    code = {name: find_job_code(node.job, jobs, run_url, modules) for name, node in nodes.items()}
+    for name, node in nodes.items():
+        record_modules(node.folder, code[name].digests)
+    _warn_once_each(note for each in code.values() for note in each.notes)
+    return {name: each.digests for name, each in code.items()}
+
+
+def _warn_once_each(notes: Iterable[str]) -> None:
+    for note in dict.fromkeys(notes):  # the scripts of a recipe usually share one project
+        _log.warning("%s", note)
+
+
 def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> FrozenCode:
     snapshot.store(run_url)
+    _warn_once_each(snapshot.notes)
     for name, reason in snapshot.skipped.items():
         _log.warning(
             "the package %s is not frozen, so edits of it change queued tasks: %s. "

@@ -15,7 +15,7 @@ import os
 import sys
 import time
 import zipimport
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from importlib import machinery
 from importlib.machinery import FileFinder, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
@@ -38,6 +38,12 @@ PACKAGE_OPTION = "tokenmill_package"
 _LISTING = ".unpacked"
 _REFRESH_SECONDS = 86_400
 """Age at which unpacked files are marked as used, since nodes remove temporary files after some days."""
+_MAX_WARNINGS = 3
+"""Warnings of one process about versions, since each rank prints them."""
+_SEARCH_PAUSE_SECONDS = 10.0
+"""Pause between two checks of all frozen files, since a compiler may generate thousands of modules."""
+_RESUBMIT = "For one version, cancel the run and submit it again"
+_STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
 
 
 def is_snapshot(path: str) -> bool:
@@ -230,31 +236,159 @@ class SnapshotFinder:
 
 
 class _ScriptHook:
-    """Entry of ``sys.path_hooks`` for the files of script jobs, which are frozen by path and not by name.
+    """Entry of ``sys.path_hooks`` for the files of a project, which are frozen by path and not by name.
 
     Python calls it for each folder that it searches, and for the script that it is to run, since that may be
     a ZIP file. So it also works for the scripts that torchrun, a shell or multiprocessing start.
+
+    Args:
+        archive: the path of the archive with the copies.
+        files: the paths of their originals.
+        snapshot: the path of the snapshot.
     """
 
-    def __init__(self, archive: str, files: Sequence[str]) -> None:
+    def __init__(self, archive: str, files: Sequence[str], snapshot: str) -> None:
         self._archive = archive
         self._folder = ""
+        self.versions = _VersionCheck(self, snapshot)
         self.files = set(files)
-        self.folders = set(map(os.path.dirname, files))
-        self.folders |= set(map(os.path.dirname, self.folders))  # a package is found in the folder above it
+        self.folders: set[str] = set()
+        # A package is found in the folder above it, and may be below several namespace packages.
+        parents = set(map(os.path.dirname, files))
+        while parents:
+            self.folders |= parents
+            parents = set(map(os.path.dirname, parents)) - self.folders
 
     def __call__(self, path: str) -> _FolderFinder | _MainFinder:
         if os.path.abspath(path) in self.folders:
             return _FolderFinder(os.path.abspath(path), self)
-        if path.endswith(".py") and os.path.realpath(path) in self.files:
-            copy = self.find_copy(os.path.realpath(path))
-            if not _have_same_content(path, copy):  # Python itself runs a script that nothing has changed
-                return _MainFinder(path, copy)
-        raise ImportError(path)
+        if not path.endswith(".py") or _is_installed_or_frozen(os.path.abspath(path)):
+            raise ImportError(path)
+        copy = self.find_copy(path)
+        if not copy:
+            self.versions.check_unfrozen(path)
+            raise ImportError(path)
+        self.versions.check_script(path, copy)
+        if _have_same_content(path, copy):  # Python itself runs a script that nothing has changed
+            raise ImportError(path)
+        return _MainFinder(path, copy)
 
     def find_copy(self, path: str) -> str:
+        """Return the frozen copy of a file; empty if it has none."""
+        original = os.path.abspath(path)
+        if original not in self.files:
+            original = os.path.realpath(path)
+        if original not in self.files:
+            return ""
         self._folder = self._folder or unpack(self._archive)
-        return self._folder + path
+        return self._folder + original
+
+    def redirect_source_loaders(self) -> None:
+        """Make Python's own loader run the frozen copies too.
+
+        ``spec_from_file_location`` and the finders of editable installs use that loader, and ask no hook.
+        """
+        get_live_code = SourceFileLoader.get_code
+
+        def get_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+            path = os.fsdecode(loader.path)
+            if _is_installed_or_frozen(path):
+                return get_live_code(loader, fullname)
+            if copy := self.find_copy(path):
+                self.versions.check_frozen(path, copy)
+                return get_live_code(SourceFileLoader(fullname, copy), fullname)
+            self.versions.check_unfrozen(path)
+            return get_live_code(loader, fullname)
+
+        SourceFileLoader.get_code = get_code  # type: ignore[method-assign,assignment]
+
+
+class _VersionCheck:
+    """Warns in a job's output where the snapshot cannot give the job one version of its project."""
+
+    def __init__(self, hook: _ScriptHook, snapshot: str) -> None:
+        self._hook = hook
+        self._snapshot = snapshot
+        self._started_at = time.time()
+        self._next_search_at = 0.0
+        self._changed_file = ""
+        self._num_warnings = 0
+
+    def check_unfrozen(self, path: str) -> None:
+        """Warn if a file without a copy is newer than the snapshot, and a frozen file has changed as well.
+
+        Only then does the job run a mixture of versions that never existed on disk.
+        """
+        path = os.path.abspath(path)
+        if _is_generated(path, self._hook.folders) or not _has_changed_since(path, self._read_frozen_at()):
+            return
+        if changed := self._find_changed_file():
+            self._warn(
+                f"this job MIXES old and new code. {path} is not frozen and is newer than the submission, "
+                f"whereas {changed} runs as it was before its last change. {_RESUBMIT}"
+            )
+
+    def check_frozen(self, path: str, copy: str) -> None:
+        """Warn if a file has changed while this process ran, since the process itself may have written it."""
+        if _has_changed_since(path, self._started_at) and not _have_same_content(path, copy):
+            self._warn(
+                f"{path} has changed while this job ran, and the job imports its frozen copy. If your script "
+                "generates this file, delete the file and submit again"
+            )
+
+    def check_script(self, path: str, copy: str) -> None:
+        """Warn if a script may run a changed file without importing it, as nanoGPT runs its configs."""
+        with open(copy, "rb") as file:
+            source = file.read()
+        if (b"exec(open(" in source or b"exec(compile(" in source) and self._find_changed_file():
+            self._warn(
+                f"this job may MIX old and new code. {self._changed_file} has changed since the submission. "
+                f"Imports get the frozen files, but exec() in {path} gets the changed ones. {_RESUBMIT}"
+            )
+
+    def _read_frozen_at(self) -> float:
+        try:
+            return os.stat(self._snapshot).st_mtime
+        except OSError:  # the run was moved or removed while this process ran
+            return self._started_at
+
+    def _find_changed_file(self) -> str:
+        """Return a frozen file that differs from its copy; empty if there is none."""
+        if self._changed_file or time.monotonic() < self._next_search_at:
+            return self._changed_file
+        frozen_at = self._read_frozen_at()
+        for path in sorted(self._hook.files):
+            may_differ = _has_changed_since(path, frozen_at) or not os.path.exists(path)
+            if may_differ and not _have_same_content(path, self._hook.find_copy(path)):
+                self._changed_file = path
+                break
+        self._next_search_at = time.monotonic() + _SEARCH_PAUSE_SECONDS
+        return self._changed_file
+
+    def _warn(self, text: str) -> None:
+        self._num_warnings += 1
+        if self._num_warnings <= _MAX_WARNINGS:
+            print(f"tokenmill: warning: {text}", file=sys.stderr)
+
+
+def _has_changed_since(path: str, moment: float) -> bool:
+    try:
+        return os.stat(path).st_ctime > moment  # `mv` and `rsync -t` keep the mtime
+    except OSError:
+        return False
+
+
+def _is_installed_or_frozen(path: str) -> bool:
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    return is_installed or path.startswith(_STANDARD_LIBRARY) or f"/tokenmill-code-{os.getuid()}/" in path
+
+
+def _is_generated(path: str, project_folders: Collection[str]) -> bool:
+    """Whether a file is in a cache or in a temporary folder, where libraries such as torch write modules."""
+    if os.path.dirname(path) in project_folders:
+        return False
+    folders = path.split("/")[:-1]
+    return folders[-1].startswith("tmp") or any(name.startswith((".", "torchinductor_")) for name in folders)
 
 
 def _have_same_content(path: str, copy: str) -> bool:
@@ -278,13 +412,20 @@ class _FolderFinder(FileFinder):
         self._hook = hook
 
     def find_spec(self, fullname: str, target: object = None) -> ModuleSpec | None:
+        live = super().find_spec(fullname)
+        if live and live.origin and isinstance(live.loader, machinery.ExtensionFileLoader):
+            self._hook.versions.check_unfrozen(live.origin)
+            return live  # Python prefers a compiled module to its source
         place = os.path.join(self.path, fullname.rpartition(".")[2])
         for original in (f"{place}/__init__.py", f"{place}.py"):
             if original in self._hook.files:
                 loader = _ProjectLoader(fullname, self._hook.find_copy(original))
+                self._hook.versions.check_frozen(original, loader.path)
                 loader.original = original
                 return spec_from_file_location(fullname, original, loader=loader)
-        return super().find_spec(fullname)
+        if live is None and place in self._hook.folders:  # a namespace package that has been deleted
+            return _make_namespace(fullname, [place])
+        return live
 
 
 class _MainFinder(SourceFileLoader):
@@ -330,7 +471,9 @@ def _start(file: str, package: str, modules: str, places: Mapping[str, str], scr
         finders.append(SnapshotFinder(os.path.join(folder, package), {"tokenmill": "/tokenmill"}))
     sys.meta_path[:0] = finders
     if scripts:
-        sys.path_hooks.insert(0, _ScriptHook(os.path.join(folder, modules), scripts))
+        hook = _ScriptHook(os.path.join(folder, modules), scripts, file.rpartition(".zip")[0] + ".zip")
+        hook.redirect_source_loaders()
+        sys.path_hooks.insert(0, hook)
         sys.path_importer_cache.clear()
     if __name__ != "sitecustomize":
         return

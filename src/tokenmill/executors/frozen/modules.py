@@ -23,7 +23,7 @@ from typing import Any
 from tokenmill.base.code_digests import MAIN, main_digest
 from tokenmill.config.allowed_code import is_among
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
-from tokenmill.executors.frozen.scripts import find_main_modules, read_shell_scripts
+from tokenmill.executors.frozen.scripts import find_main_modules
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
@@ -66,12 +66,11 @@ class UserModules:
         """Return the digest of each file that a job imports or names, by its path below ``PYTHONPATH``.
 
         What it names in ``__main__`` is listed by that name. ``jobs`` are those whose models it may load.
+        Of a script job, this has only the imports; ``script_code`` has its whole project.
         """
         if job.kind.role == "script":
-            folder = job.config["working_dir"]
             files = self.script_files(job, with_siblings=False)
-            files |= {path: read_source(path) for path in read_shell_scripts(job.config["command"], folder)}
-            return {os.path.relpath(path, folder): file.digest for path, file in files.items()}
+            return {os.path.relpath(path, job.config["working_dir"]): files[path].digest for path in files}
         names = [*list_code_names(job), *_loaded_names(job, {other.name: other for other in jobs})]
         reached = self._follow(names, with_siblings=False)
         return _main_digests(names) | {
@@ -98,6 +97,14 @@ class UserModules:
                     files[path] = modules._files[path]
             self.skipped |= modules.skipped
         return files
+
+    def locate_folders(self, names: Iterable[str]) -> list[str]:
+        """Return the folders of the user's packages and top-level modules that some dotted names lead to."""
+        finder = UserModules(self._path)  # its places must not become those of a snapshot
+        finder._located = self._located
+        tops = {name.partition(".")[0] for name in names if finder._resolve(name)}
+        places = [place for top in sorted(tops) for place in self._located[top]]
+        return [place if os.path.isdir(place) else os.path.dirname(place) for place in places]
 
     def find_stale(self, jobs: Sequence[Job]) -> list[str]:
         """Return the loaded modules of some jobs whose files have changed since an earlier call saw them."""

@@ -1,17 +1,51 @@
-"""The Python code that the command of a script job starts, found by reading its words."""
+"""The Python code and the configs that the command of a script job names, found by reading its words."""
 
 import contextlib
 import itertools
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
+
+from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 
 __all__: list[str] = []
 
 _MAX_SHELL_SCRIPT_BYTES = 1 << 20
 _SHELLS = ("bash", "sh", "zsh")
 _WORD = re.compile(r"""[^\s;&|()<>'"`\\]+""")
+_CONFIG_SUFFIXES = frozenset(
+    {".yaml", ".yml", ".json", ".json5", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin", ".args"}
+    | {f".{shell}" for shell in _SHELLS}
+)
+_CONFIG_WORD = re.compile(r"conf|cfg", re.IGNORECASE)
+_OUTPUT_WORD = re.compile(
+    r"(?<![a-z])(out|output|outfile|save|dump|log|logfile|dest)(?![a-z])", re.IGNORECASE
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NamedFile:
+    """A small file that a command names, and that may be a config.
+
+    The option's name matters only where the times of the file leave open who has written it.
+    """
+
+    path: str
+    option: str
+    """The word before the file, or before its ``=``, such as ``--config``."""
+
+    @property
+    def is_named_as_output(self) -> bool:
+        """Whether its option is like ``--output``."""
+        return bool(_OUTPUT_WORD.search(self.option)) and not _CONFIG_WORD.search(self.option)
+
+    @property
+    def may_be_output(self) -> bool:
+        """Whether the command is more likely to write it than the user. Results are usually JSON."""
+        is_named_as_config = _CONFIG_WORD.search(f"{self.option} {os.path.basename(self.path)}")
+        return self.is_named_as_output or (self.path.endswith(".json") and not is_named_as_config)
 
 
 def read_shell_scripts(command: Sequence[str], folder: str) -> dict[str, str]:
@@ -40,8 +74,39 @@ def find_main_modules(command: Sequence[str], folder: str) -> list[tuple[str, st
     """Return each script and each module after ``-m``: the folder where its imports begin, and its name."""
     found = []
     for before, word in itertools.pairwise(["", *list_words(command, folder)]):
-        if word.endswith(".py") and os.path.isfile(os.path.join(folder, word)):
-            found.append(os.path.split(os.path.realpath(os.path.join(folder, word))))
+        path = os.path.join(folder, word)
+        if "=" in word and not os.path.isfile(path):  # as in --config=small.py
+            path = os.path.join(folder, word.rpartition("=")[2])
+        if word.endswith(".py") and os.path.isfile(path):
+            found.append(os.path.split(os.path.realpath(path)))
         elif before in {"-m", "--module"} and re.fullmatch(r"[\w.]+", word):
             found.append((folder, f"{word}.__main__"))
     return list(dict.fromkeys(found))
+
+
+def find_named_files(command: Sequence[str], folder: str) -> dict[str, NamedFile]:
+    """Return the shell scripts and the small configs that a command names, by their absolute paths.
+
+    The forms are ``--config x.yaml``, ``--config=x.yaml``, ``key=x.yaml,y.yaml`` and argparse's ``@file``.
+    A config in Python is among the results of ``find_main_modules``.
+    """
+    named = [NamedFile(path=path, option="") for path in read_shell_scripts(command, folder)]
+    for before, word in itertools.pairwise(["", *list_words(command, folder)]):
+        key, _, value = word.rpartition("=")
+        option = key or (before if before.startswith("-") else "")
+        for name in value.split(","):
+            suffix = os.path.splitext(name)[1]
+            is_config = suffix in _CONFIG_SUFFIXES or name.startswith("@") or _CONFIG_WORD.search(option)
+            path = os.path.join(folder, name.removeprefix("@"))
+            if is_config and suffix != ".py" and _is_small_file(path):
+                named.append(NamedFile(path=path, option=option))
+    files: dict[str, NamedFile] = {}
+    for file in named:
+        path = os.path.normpath(file.path)
+        if path not in files or file.is_named_as_output:  # one line of a script may write what the next reads
+            files[path] = NamedFile(path=path, option=file.option)
+    return files
+
+
+def _is_small_file(path: str) -> bool:
+    return path.isprintable() and os.path.isfile(path) and os.path.getsize(path) <= MAX_DATA_BYTES

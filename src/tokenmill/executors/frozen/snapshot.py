@@ -33,6 +33,7 @@ from tokenmill.executors.frozen.archives import (
 )
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
+from tokenmill.executors.frozen.script_code import find_job_code
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
@@ -91,27 +92,34 @@ class FrozenCode:
 class Snapshot:
     """Today's code of some jobs, in memory.
 
+    Args:
+        jobs: the jobs whose code it holds.
+        site: its ``PYTHONPATH`` precedes that of this process.
+        run_url: the jobs' run, whose history shows which files a script writes.
+
     Attributes:
         record: its description.
         skipped: name of a package -> reason why it is not frozen.
+        notes: sentences for the user on the files of a project that are left out.
     """
 
-    def __init__(self, jobs: Sequence[Job], site: Site) -> None:
+    def __init__(self, jobs: Sequence[Job], site: Site, run_url: str = "") -> None:
         modules = UserModules(site_folders(site))
         own = modules.files(jobs)
         places = {
             name: place for name, place in sorted(modules.places.items()) if name not in modules.skipped
         }
-        of_scripts: dict[str, SourceFile] = {}
-        for job in jobs:
-            if job.kind.role == "script":
-                of_scripts |= modules.script_files(job)
-        own |= of_scripts
+        code = {job.name: find_job_code(job, jobs, run_url, modules) for job in jobs}
+        of_projects = {path: file for each in code.values() for path, file in each.files.items()}
+        # Python may reach a file with or without the symbolic links through which it was found.
+        of_projects |= {os.path.realpath(path): file for path, file in of_projects.items()}
+        own |= of_projects
         self.skipped = modules.skipped
+        self.notes = [note for each in code.values() for note in each.notes]
         self._package = tokenmill_files()
         self._modules = {path.removeprefix("/"): file for path, file in own.items()}
         package = archive_name("tokenmill", self._package)
-        arguments = (archive_name("modules", self._modules), places, sorted(of_scripts))
+        arguments = (archive_name("modules", self._modules), places, sorted(of_projects))
         source = self._package["tokenmill/executors/frozen/loader.py"].data
         self._members = {
             "sitecustomize.py": source + f"\n_start(__file__, {package!r}, *{arguments!a})\n".encode(),
@@ -126,7 +134,7 @@ class Snapshot:
                 file.path: (file.status.st_size, file.status.st_mtime_ns, file.digest)
                 for file in (*sources, *self._package.values())
             },
-            jobs={job.name: modules.digests(job, jobs) for job in jobs},
+            jobs={name: each.digests for name, each in code.items()},
         )
 
     def store(self, run_url: str) -> None:
@@ -135,6 +143,8 @@ class Snapshot:
         if not _is_archive(url := storage.join(folder, self.record.snapshot)):
             storage.write_atomic(url, zip_of(self._members))
         usual = storage.local_path(url)
+        with contextlib.suppress(PermissionError):  # a colleague has written it
+            usual.touch()  # the loader takes its time for the moment at which this was the whole code
         package = self.record.tokenmill
         _store_frozen(usual, package, lambda: _pack_once(package, self._package), self._private_configs())
         if self._modules:
