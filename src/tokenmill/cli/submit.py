@@ -108,8 +108,9 @@ def submit(
     file = locate_output(run_dir, JOB)
     if has_manifest(folder.url):
         print_warning(
-            f"NOTHING RUNS: this command has finished before, and its code is unchanged. Its output is in "
-            f"{file}. To run it again, as after an edit of its config or data, add --again. {_SWEEP_HINT}"
+            "NOTHING RUNS: this command has finished before, and its Python files and the configs that it "
+            f"names are unchanged. Its output is in {file}. To run it again, as after an edit of other "
+            f"configs or of data, add --again. {_SWEEP_HINT}"
         )
     elif folder.launch_order():
         print_warning(f"This CONTINUES the run {run_dir}, and starts no second copy of it. {_SWEEP_HINT}")
