@@ -2,6 +2,7 @@
 
 import contextlib
 import gzip
+import importlib
 import json
 import operator
 import os
@@ -133,6 +134,22 @@ def test_calls_run_apart_with_the_callers_variables(executor, monkeypatch):
     assert first.stdout().count("dividing") == 1
     assert subprocess.call(["grep", "-rqs", "a-secret-of-mine", "logs"]) != 0
     assert b"a-secret-of-mine" not in pickle.dumps(executor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_tasks", [1, 2])
+def test_a_queued_call_keeps_a_module_that_it_imports_by_name(executor, num_tasks):
+    def call():
+        return importlib.import_module("models.net").WORD
+
+    Path("models").mkdir()
+    Path("models/net.py").write_text("WORD = 'old'")
+    wait = f"for _ in $(seq 3000); do test -e {Path.cwd()}/go && break; sleep 0.1; done"
+    executor.update_parameters(tasks_per_node=num_tasks, slurm_setup=[wait], mem_gb=0.5)
+    job = executor.submit(call)
+    Path("models/net.py").write_text("WORD = 'newer'")
+    Path("go").touch()
+    assert job.results() == ["old"] * num_tasks
 
 
 @pytest.mark.slow

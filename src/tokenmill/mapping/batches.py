@@ -45,6 +45,8 @@ class MapConfig:
     """Items in a shard."""
     code_names: tuple[str, ...] = ()
     """A dotted name in each of the user's modules, so that they are frozen."""
+    project_folders: tuple[str, ...] = added(())
+    """Folders whose Python files are all frozen, since a submitit program may import any of them by name."""
     has_indices: bool = added(False)
     """Whether it has only some items of its call, and so stores their indices."""
 

@@ -68,6 +68,7 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
         start_script(load_script(command, group.run_dir, placement, flags, build_overrides(values)), *how)
     else:
         values = {"jobs.map.resources.section": _SECTION, "jobs.map.config.code_names": code_names}
+        values["jobs.map.config.project_folders"] = [os.getcwd(), os.path.abspath(sys.path[0])]
         options = MapOptions(label=request.name, flags=flags, overrides=build_overrides(values))
         function = functools.partial(supervisor.run_job, settings)
         start_map(load_map(function, group.job_ids, group.run_dir, placement, options), *how)
