@@ -6,8 +6,8 @@ from tokenmill.api.flags import print_note
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.frozen.script_code import ScriptCode
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.run_folder.changes import describe_changes
@@ -44,7 +44,10 @@ def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOp
     if last.manifest() is None:
         return earlier.repetition
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
-    changes = ScriptCode(last.job, last.run_url, modules).list_changes()
+    code = CodeFinder(modules, last.run_url).inspect_script(last.job)
+    changes = code.list_changes()
     if changes:
         print_note(f"the command runs again, since its code has changed: {describe_changes(changes)}")
+    elif not (again or code.has_project_record):
+        print_note("an earlier release ran this command, so only its scripts and their imports are compared")
     return earlier.repetition + 1 if changes or again else earlier.repetition

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.frozen.script_code import ScriptCode
 from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
 from tokenmill.run_folder.graph import Node, code_key, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -24,13 +24,14 @@ __all__: list[str] = []
 def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Recipe, dict[str, list[str]]]:
     """Return the recipe for the present code, and the changed files of each job whose work it replaces."""
     changes = {}
+    finder = CodeFinder(modules, run_url)
     nodes = lay_out(recipe, run_url)
     # A job's identity has the label of its partner, so the partner is settled first.
     for job in sorted(recipe.in_order(), key=lambda job: bool(job.partner)):
         folder = nodes[job.name].folder
         if job.kind.role == "script":
-            script = ScriptCode(job, run_url, modules)
-            digests = script.code.digests
+            script = finder.inspect_script(job)
+            digests: Mapping[str, str] = script.digests
             files = script.list_changes() if folder.done() else []  # an unfinished script resumes by itself
         else:
             digests = _select_code(modules.digests(job, recipe.jobs))

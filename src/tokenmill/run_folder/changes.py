@@ -221,6 +221,11 @@ def read_last_modules(folder: JobFolder) -> dict[str, str]:
     return dict(storage.read_json(url)) if storage.exists(url) else read_modules(folder)
 
 
+def find_time_of_modules(folder: JobFolder) -> float:
+    """Return the Unix time at which a job recorded the modules that it began with; 0 if it is unknown."""
+    return storage.written_at(folder.at(_MODULES)) or 0.0
+
+
 def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:
     """Warn if a job's finished work was made by other modules than those with these digests.
 

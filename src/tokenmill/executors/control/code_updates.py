@@ -23,10 +23,10 @@ from tokenmill.executors import task_process
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.trust import CONFIRMED_VARIABLE, TRUST_OPTION, confirm_run
 from tokenmill.executors.frozen.archives import PACKAGE, archive_name, tokenmill_files
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.loader import active_snapshot
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import check_packages
-from tokenmill.executors.frozen.script_code import find_job_code
 from tokenmill.executors.frozen.snapshot import (
     FrozenCode,
     Snapshot,
@@ -71,12 +71,13 @@ def prepare_code(
     jobs = [*kept, *(node.job for node in nodes.values())]
     freezer = ExecutorAdapter(executor).freezer
     folders = site_folders(freezer.site) if freezer else []
+    has_work = not all(has_manifest(node.folder.url) for node in nodes.values())
     is_todays_code = True
     if freezer is None or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
     elif frozen is None or not (is_successor or freezer.code.keeps_snapshot):
-        frozen = _freeze(run_url, Snapshot(jobs, freezer.site, run_url), frozen)
+        frozen = _freeze(run_url, Snapshot(jobs, freezer.site, run_url), frozen, has_work=has_work)
     else:
         is_todays_code = False
         if os.path.exists(path := snapshot_path(run_url, frozen)):  # else the scripts report it
@@ -86,7 +87,6 @@ def prepare_code(
     if not is_successor:
         for name in nodes:
             warn_of_changed_modules(name, nodes, digests.get(name, {}))
-    has_work = not all(has_manifest(node.folder.url) for node in nodes.values())
     if is_todays_code and has_work and is_run(run_url):
         record_software(run_url, jobs, modules, executor.name, frozen.snapshot if frozen else "")
 
@@ -95,7 +95,8 @@ def _record_todays_code(
     run_url: str, nodes: Mapping[str, Node], jobs: Sequence[Job], modules: UserModules
 ) -> dict[str, Mapping[str, str]]:
     """Record and return the digests of each job. With a snapshot, each launch records them instead."""
-    code = {name: find_job_code(node.job, jobs, run_url, modules) for name, node in nodes.items()}
+    finder = CodeFinder(modules, run_url)
+    code = {name: finder.find_code(node.job, jobs) for name, node in nodes.items()}
     for name, node in nodes.items():
         record_modules(node.folder, code[name].digests)
     _warn_once_each(note for each in code.values() for note in each.notes)
@@ -107,7 +108,7 @@ def _warn_once_each(notes: Iterable[str]) -> None:
         _log.warning("%s", note)
 
 
-def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> FrozenCode:
+def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None, *, has_work: bool) -> FrozenCode:
     snapshot.store(run_url)
     _warn_once_each(snapshot.notes)
     for name, reason in snapshot.skipped.items():
@@ -123,6 +124,8 @@ def _freeze(run_url: str, snapshot: Snapshot, before: FrozenCode | None) -> Froz
     changes = [path for path, row in before.files.items() if now.files.get(path, row)[2] != row[2]]
     if not changes and before.tokenmill != now.tokenmill:
         changes = [str(PACKAGE)]
+    if not changes and not has_work:  # other runs may have added files to the project of a finished script
+        return now
     folder = shlex.quote(run_url)
     text = (
         f"the run takes today's code ({describe_changes(changes) or 'other modules or installed packages'}). "

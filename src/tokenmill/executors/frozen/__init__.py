@@ -7,7 +7,8 @@
 
 ``modules`` finds the user's files, ``archives`` packs files, ``snapshot`` stores them in the run,
 and ``loader`` imports from it. A script is frozen with its whole project: ``scripts`` reads its command,
-``project`` searches its folders, and ``script_code`` leaves out its outputs, which ``script_history`` shows.
+``project`` and ``project_search`` find its files, and ``script_code`` leaves out the outputs that
+``script_history`` shows. ``job_code`` chooses between the two ways for each job.
 ``packages`` compares installed versions, and ``software`` records them.
 ``pickles`` freezes objects of a script or a notebook, which no task can import, and ``assignments``
 finds the values in the user's modules that tasks will not see.

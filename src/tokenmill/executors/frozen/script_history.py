@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill import storage
-from tokenmill.run_folder.changes import read_last_modules
-from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_job_folder, name_job
+from tokenmill.run_folder.changes import find_time_of_modules, read_last_modules
+from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_job_folder
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
@@ -35,30 +35,42 @@ class ScriptHistory:
 
     recorded: Mapping[str, str] = field(default_factory=dict)
     """The digests with which the job last ran, by their paths from its working folder."""
+    recorded_at: float = 0.0
+    """Unix time at which the job's first digests were recorded."""
+    command: tuple[str, ...] = ()
+    """The command that ran with these digests."""
     last_periods: tuple[Period, ...] = ()
     """The attempts that ran with these digests."""
     periods: tuple[Period, ...] = ()
     """The attempts of all scripts of the run, since one script may write the config of the next."""
 
 
-def read_history(run_url: str, job_name: str) -> ScriptHistory:
-    """Read the history of a script job from all job folders of its run, also those of earlier code."""
-    periods: list[Period] = []
-    own: list[tuple[JobFolder, list[Period]]] = []
-    for folder_name in list_folder_names(run_url) if run_url else []:
-        folder = JobFolder(locate_job_folder(run_url, folder_name))
-        if not is_job(folder.url) or folder.job.kind.role != "script":
-            continue
-        of_folder = _read_periods(folder)
-        periods += of_folder
-        if of_folder and name_job(folder_name) == job_name:
-            own.append((folder, of_folder))
-    if not own:
-        return ScriptHistory(periods=tuple(periods))
-    last, last_periods = max(own, key=lambda pair: max(period.start for period in pair[1]))
-    return ScriptHistory(
-        recorded=read_last_modules(last), last_periods=tuple(last_periods), periods=tuple(periods)
-    )
+class RunHistory:
+    """The attempts of a run's scripts, from all job folders, also those of earlier code."""
+
+    def __init__(self, run_url: str) -> None:
+        self._folders: list[tuple[JobFolder, list[Period]]] = []
+        if not run_url:
+            return
+        for folder_name in list_folder_names(run_url):
+            folder = JobFolder(locate_job_folder(run_url, folder_name))
+            if is_job(folder.url) and folder.job.kind.role == "script":
+                self._folders.append((folder, _read_periods(folder)))
+
+    def describe_job(self, name: str) -> ScriptHistory:
+        """Return the history of one script job."""
+        started = [(folder, periods) for folder, periods in self._folders if periods]
+        own = [(folder, periods) for folder, periods in started if folder.job.name == name]
+        if not own:
+            return ScriptHistory()
+        last, last_periods = max(own, key=lambda pair: max(period.start for period in pair[1]))
+        return ScriptHistory(
+            recorded=read_last_modules(last),
+            recorded_at=find_time_of_modules(last),
+            command=tuple(last.job.config["command"]),
+            last_periods=tuple(last_periods),
+            periods=tuple(period for _, periods in started for period in periods),
+        )
 
 
 def _read_periods(folder: JobFolder) -> list[Period]:

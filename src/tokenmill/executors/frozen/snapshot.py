@@ -31,9 +31,9 @@ from tokenmill.executors.frozen.archives import (
     tokenmill_files,
     zip_of,
 )
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
-from tokenmill.executors.frozen.script_code import find_job_code
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
@@ -109,8 +109,9 @@ class Snapshot:
         places = {
             name: place for name, place in sorted(modules.places.items()) if name not in modules.skipped
         }
-        code = {job.name: find_job_code(job, jobs, run_url, modules) for job in jobs}
-        of_projects = {path: file for each in code.values() for path, file in each.files.items()}
+        finder = CodeFinder(modules, run_url)
+        code = {job.name: finder.find_code(job, jobs) for job in jobs}
+        of_projects = {path: file for each in code.values() for path, file in each.project_files.items()}
         # Python may reach a file with or without the symbolic links through which it was found.
         of_projects |= {os.path.realpath(path): file for path, file in of_projects.items()}
         own |= of_projects

@@ -1,0 +1,61 @@
+"""Today's code of the jobs of a run. Scripts and the calls of a submitit program have a whole project."""
+
+import functools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from tokenmill.executors.frozen.archives import SourceFile
+from tokenmill.executors.frozen.modules import UserModules, list_code_names
+from tokenmill.executors.frozen.project import ProjectReader, has_only_private_code
+from tokenmill.executors.frozen.script_code import ScriptCode
+from tokenmill.executors.frozen.script_history import RunHistory
+from tokenmill.run_folder.jobs.job import Job
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobCode:
+    """Today's code of a job."""
+
+    digests: Mapping[str, str]
+    """The digests that the job records."""
+    project_files: Mapping[str, SourceFile] = field(default_factory=dict)
+    """The Python files of its project, by their absolute paths."""
+    notes: Sequence[str] = ()
+    """Sentences for the user on the files that are left out."""
+
+
+class CodeFinder:
+    """Finds the code of a run's jobs, and reads what they share only once.
+
+    Args:
+        modules: finds the modules that are not installed.
+        run_url: the run, whose history shows which files its scripts write; empty if there is none.
+    """
+
+    def __init__(self, modules: UserModules, run_url: str) -> None:
+        self._modules = modules
+        self._run_url = run_url
+        self._projects = ProjectReader(modules, run_url)
+
+    def find_code(self, job: Job, jobs: Sequence[Job]) -> JobCode:
+        """Return the code of any job. ``jobs`` are those whose models it may load."""
+        if job.kind.role == "script":
+            script = self.inspect_script(job)
+            return JobCode(digests=script.digests, project_files=script.files, notes=script.notes)
+        digests = self._modules.digests(job, jobs)
+        folders = job.config.get("project_folders") if job.kind.is_built_in else None
+        if not folders:
+            return JobCode(digests=digests)
+        takes_private = has_only_private_code(folders[0])
+        project = self._projects.read(folders, list_code_names(job), takes_private=takes_private)
+        return JobCode(digests=digests, project_files=project.files, notes=project.notes)
+
+    def inspect_script(self, job: Job) -> ScriptCode:
+        """Return the code of a script job, with its changes since the job last ran."""
+        return ScriptCode(job, self._history.describe_job(job.name), self._projects)
+
+    @functools.cached_property
+    def _history(self) -> RunHistory:
+        return RunHistory(self._run_url)

@@ -1,0 +1,239 @@
+"""The search for the Python files of a project, which may share its folder with millions of data files.
+
+A script can import any module by a computed name, as with Hydra's ``_target_``. Reading its imports is
+therefore not enough, and its folders are searched. The folders that are nearest to Python files come first,
+so that a search which reaches a limit has only data or remote code left.
+"""
+
+import contextlib
+import heapq
+import os
+import tempfile
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tokenmill.executors.frozen.archives import PACKAGE, is_private
+from tokenmill.executors.frozen.modules import MAX_PACKAGE_BYTES, MAX_PACKAGE_FILES
+from tokenmill.storage.names import RUN_JSON
+
+__all__: list[str] = []
+
+MAX_FOLDERS = 5000
+MAX_ENTRIES = 200_000
+MAX_SECONDS = 10.0
+"""Limits of one search. Only a slow network file system reaches the time limit before the others."""
+MAX_DATA_ENTRIES = 1000
+"""A subfolder in which this many entries include no Python file holds data, and is not listed further."""
+_FOLDER_SHARE = 0.4
+"""Share of the limits that one folder can use up, so that data beside the script leaves some for packages."""
+
+_TOKENMILL = os.path.realpath(PACKAGE)
+_STANDARD_LIBRARY = os.path.realpath(os.path.dirname(os.__file__))
+_FOREIGN_NAMES = frozenset({"__pycache__", "site-packages", "dist-packages", "node_modules"})
+_FOREIGN_MARKERS = (
+    "pyvenv.cfg",  # a virtual environment
+    "conda-meta",  # a conda environment or installation
+    "CACHEDIR.TAG",  # a cache, such as uv's
+    ".hydra",  # the output folder of a Hydra job
+    "multirun.yaml",  # the output folder of a Hydra sweep
+)
+_RUN_MARKERS = ("jobs", "drivers")
+"""Other programs also write a ``run.json``, so a run folder must have one of these too."""
+
+
+class _Waiting(NamedTuple):
+    """A folder that is yet to be listed. The order of the fields is the order of the search."""
+
+    distance: int
+    """Number of folders directly above it that have no Python file."""
+    depth: int
+    root_number: int
+    path: str
+
+
+@dataclass(kw_only=True)
+class _Listing:
+    """The entries of one folder that may be code."""
+
+    files: dict[str, os.stat_result] = field(default_factory=dict)
+    folders: list[str] = field(default_factory=list)
+    has_installed_packages: bool = False
+    is_complete: bool = True
+
+
+class ProjectSearch:
+    """Finds the Python files below some folders, within the limits of a snapshot.
+
+    Args:
+        takes_private: also take the files and folders that only their owner can read, as with umask 077.
+        run_folder: it is left out, even before it looks like a run.
+
+    Attributes:
+        files: path -> status of each file that was found. A path keeps the symbolic links that lead to it.
+        left_out: folder -> reason why it was not searched, or only in part.
+    """
+
+    def __init__(self, *, takes_private: bool, run_folder: str = "") -> None:
+        self.files: dict[str, os.stat_result] = {}
+        self.left_out: dict[str, str] = {}
+        self._takes_private = takes_private
+        self._run_folder = run_folder
+        self._roots: list[str] = []
+        self._seen: set[str] = set()
+        self._link_targets: set[str] = set()
+        self._num_entries = 0
+        self._num_bytes = 0
+        self._spent_seconds = 0.0
+        self._deadline = 0.0
+
+    def add(self, roots: Collection[str]) -> None:
+        """Search more folders, with what remains of the limits."""
+        self._deadline = time.monotonic() + MAX_SECONDS - self._spent_seconds
+        waiting: list[_Waiting] = []
+        for root in map(os.path.realpath, roots):
+            if root not in self._seen and not _is_installation(root):
+                heapq.heappush(waiting, _Waiting(0, 0, len(self._roots), root))
+                self._roots.append(root)
+        while waiting:
+            folder = heapq.heappop(waiting)
+            if folder.path in self._seen:
+                continue
+            if limit := self._find_reached_limit():
+                self.left_out[folder.path] = f"the search ended after {limit}"
+                continue
+            self._seen.add(folder.path)
+            for subfolder in self._visit(folder):
+                heapq.heappush(waiting, subfolder)
+        self._spent_seconds = MAX_SECONDS - (self._deadline - time.monotonic())
+
+    def _find_reached_limit(self) -> str:
+        if len(self._seen) >= MAX_FOLDERS:
+            return f"{MAX_FOLDERS:,} folders"
+        if self._num_entries >= MAX_ENTRIES:
+            return f"{MAX_ENTRIES:,} files"
+        if time.monotonic() > self._deadline:
+            return f"{MAX_SECONDS:g} seconds"
+        return ""
+
+    def _visit(self, folder: _Waiting) -> list[_Waiting]:
+        """Take the files of a folder, and return its subfolders."""
+        is_root = folder.depth == 0
+        if not is_root and not self._may_enter(folder.path):
+            return []
+        is_package = os.path.isfile(os.path.join(folder.path, "__init__.py"))
+        listing = self._list(folder.path, may_be_data=not (is_root or is_package))
+        if listing.has_installed_packages and not is_root:  # as after `pip install --target`
+            return []
+        if not listing.is_complete:
+            self.left_out[folder.path] = "listing it took too long"
+        self._take(folder.path, listing.files)
+        subfolders = listing.folders
+        if is_root and _holds_many_projects(folder.path):
+            subfolders = [path for path in subfolders if os.path.isfile(f"{path}/__init__.py")]
+            if len(subfolders) < len(listing.folders):
+                self.left_out[folder.path] = (
+                    "it is no project's own folder, so only its packages are searched"
+                )
+        distance = 0 if listing.files or is_root else folder.distance + 1
+        return [_Waiting(distance, folder.depth + 1, folder.root_number, path) for path in subfolders]
+
+    def _may_enter(self, folder: str) -> bool:
+        if folder == self._run_folder or _is_foreign(folder):
+            return False
+        try:
+            if is_private(os.stat(folder)) and not self._takes_private:
+                return False
+        except OSError:
+            return False
+        if not os.path.islink(folder):
+            return True
+        # A link to a folder above it would never end, and neither would two folders that link to each other.
+        target = os.path.realpath(folder)
+        parent = os.path.realpath(os.path.dirname(folder))
+        if target in self._link_targets or _is_inside(parent, target) or _holds_many_projects(target):
+            return False
+        self._link_targets.add(target)
+        return not _is_installation(target)
+
+    def _list(self, folder: str, *, may_be_data: bool) -> _Listing:
+        listing = _Listing()
+        deadline = min(self._deadline, time.monotonic() + _FOLDER_SHARE * MAX_SECONDS)
+        # The job cannot import from a folder that cannot be listed, since Python lists it too.
+        with contextlib.suppress(OSError), os.scandir(folder) as entries:
+            for number, entry in enumerate(entries):
+                if number < _FOLDER_SHARE * MAX_ENTRIES:
+                    self._num_entries += 1
+                if may_be_data and number >= MAX_DATA_ENTRIES and not listing.files:
+                    return _Listing()
+                if time.monotonic() > deadline:
+                    listing.is_complete = False
+                    break
+                with contextlib.suppress(OSError):  # a broken link, or a file that was just deleted
+                    self._add_entry(entry, listing)
+        return listing
+
+    def _add_entry(self, entry: os.DirEntry[str], listing: _Listing) -> None:
+        if entry.name.startswith(".") or not entry.name.isprintable():  # an archive needs names in UTF-8
+            return
+        if entry.name.endswith(".dist-info"):
+            listing.has_installed_packages = True
+        elif entry.is_dir():
+            listing.folders.append(entry.path)
+        elif entry.name.endswith(".py") and entry.is_file():
+            is_allowed = self._takes_private or not is_private(entry.stat())
+            # Beside the run of a submitit gang is a Python file of the same name, which lists its imports.
+            if is_allowed and not _is_run(entry.path.removesuffix(".py")):
+                listing.files[entry.path] = entry.stat()
+
+    def _take(self, folder: str, files: dict[str, os.stat_result]) -> None:
+        """Take all files of a folder or none, so that the result does not depend on the listing's order."""
+        num_bytes = self._num_bytes + sum(status.st_size for status in files.values())
+        if len(self.files) + len(files) > MAX_PACKAGE_FILES or num_bytes > MAX_PACKAGE_BYTES:
+            limits = f"{MAX_PACKAGE_FILES:,} Python files or {MAX_PACKAGE_BYTES >> 20} MiB"
+            self.left_out[folder] = f"the project has over {limits}"
+            return
+        self.files |= files
+        self._num_bytes = num_bytes
+
+
+def _is_inside(path: str, folder: str) -> bool:
+    """Return whether an absolute path is a folder or is below it.
+
+    >>> _is_inside("/a/b", "/a"), _is_inside("/a", "/a"), _is_inside("/ab", "/a"), _is_inside("/a", "/")
+    (True, True, False, True)
+    """
+    return os.path.join(path, "").startswith(os.path.join(folder, ""))
+
+
+def _holds_many_projects(folder: str) -> bool:
+    """Return whether a folder is the user's home or the temporary folder, or is above one of them."""
+    shared = (os.path.expanduser("~"), tempfile.gettempdir())
+    return any(_is_inside(os.path.realpath(path), folder) for path in shared)
+
+
+def _is_installation(folder: str) -> bool:
+    """Return whether a folder belongs to Python, to an environment, or to tokenmill itself."""
+    if _FOREIGN_NAMES.intersection(folder.split("/")):
+        return True
+    if _is_inside(folder, _TOKENMILL) or _is_inside(folder, _STANDARD_LIBRARY):
+        return True
+    parent, name = os.path.split(folder)
+    return name == "bin" and _is_foreign(parent)
+
+
+def _is_foreign(folder: str) -> bool:
+    """Return whether a folder holds an environment or a program's outputs, and so no code of the project."""
+    name = os.path.basename(folder)
+    if name in _FOREIGN_NAMES or folder == _TOKENMILL or _is_run(folder):
+        return True
+    if os.path.isfile(os.path.join(folder, "__init__.py")):
+        return False
+    return name == "wandb" or any(os.path.lexists(os.path.join(folder, each)) for each in _FOREIGN_MARKERS)
+
+
+def _is_run(folder: str) -> bool:
+    if not os.path.exists(os.path.join(folder, RUN_JSON)):
+        return False
+    return any(os.path.isdir(os.path.join(folder, name)) for name in _RUN_MARKERS)

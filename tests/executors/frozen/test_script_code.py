@@ -1,0 +1,316 @@
+"""The code of a script job: which edits count as changes, and which version a queued job runs."""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.cli import app
+from tokenmill.executors.frozen import project_search
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.project import ProjectReader
+from tokenmill.executors.frozen.script_code import ScriptCode
+from tokenmill.executors.frozen.script_history import Period, ScriptHistory
+from tokenmill.executors.frozen.snapshot import Snapshot, snapshot_path
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.jobs.kinds import JobKind
+
+IMPORT_BY_NAME = "import importlib, sys, util; print(util.WORD, importlib.import_module(sys.argv[1]).WORD)"
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    umask = os.umask(0o022)
+    write("train.py", IMPORT_BY_NAME)
+    write("util.py")
+    write("models/net.py", "WORD = 'old'  # the model")
+    yield
+    os.umask(umask)
+
+
+def write(name, text="WORD = 'old'"):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text(text)
+
+
+def make_job(command):
+    config = {"command": shlex.split(command), "working_dir": os.getcwd()}
+    return Job(name="script", entry="tokenmill.none", config=config, declared_kind=JobKind(role="script"))
+
+
+class Executions:
+    """Executions of a command without a process. Each has its own period, long before the test."""
+
+    def __init__(self):
+        self.job = make_job("python train.py")
+        self.history = ScriptHistory()
+
+    def inspect(self):
+        return ScriptCode(self.job, self.history, ProjectReader(UserModules(), ""))
+
+    def run(self, command="", written=None):
+        """Record an execution during which some files get a new text."""
+        self.job = make_job(command) if command else self.job
+        start = 1000 * (len(self.history.periods) + 1)
+        period = Period(start, start + 10)
+        self.history = ScriptHistory(
+            recorded=self.inspect().digests,
+            command=tuple(self.job.config["command"]),
+            last_periods=(period,),
+            periods=(*self.history.periods, period),
+        )
+        for name, text in (written or {}).items():
+            write(name, text)
+            os.utime(name, (start + 5, start + 5))
+
+    def changes(self):
+        return self.inspect().list_changes()
+
+    def frozen(self):
+        return {os.path.relpath(path) for path in self.inspect().files}
+
+
+@pytest.fixture
+def executions():
+    return Executions()
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        ("python train.py", "models/net.py"),
+        ("make train", "models/net.py"),
+        ("python train.py --config x.yaml", "x.yaml"),
+        ("python train.py --config=x.json", "x.json"),
+        ("python train.py --log-config x.json", "x.json"),
+        ("python train.py +model=y.yaml,x.yaml", "x.yaml"),
+        ("python train.py --cfg settings", "settings"),
+        ("python train.py @arguments.txt", "arguments.txt"),
+        ("python train.py config/train.py", "config/train.py"),
+        ("python train.py --model=../other/small.py", "../other/small.py"),
+        ("python ../other/train.py", "../other/models/net.py"),
+        ("bash go.sh", "go.sh"),
+        ("bash go.sh", "env.sh"),
+        ("bash go.sh", "x.yaml"),
+    ],
+)
+@pytest.mark.parametrize("is_job_running", [False, True])
+def test_an_edit_counts_as_a_change(executions, command, name, is_job_running):
+    write("go.sh", "source env.sh\nCONFIG=x.yaml\ntorchrun train.py $CONFIG")
+    write("../other/train.py")
+    if name != "go.sh":
+        write(name, "# first")
+    edited = Path(name).read_text() + "\n# second"
+    if is_job_running:
+        executions.run(command, {name: edited})
+    else:
+        executions.run(command)
+        assert executions.changes() == []
+        write(name, edited)
+    assert executions.changes() == [name]
+    executions.run()
+    assert executions.changes() == []
+
+
+def test_a_package_outside_the_project_is_covered_if_a_module_or_a_config_names_it(executions, monkeypatch):
+    names = ["../libs/imported/part.py", "../libs/named/net.py", "../libs/unused/net.py"]
+    for name in names:
+        write(name)
+        write(Path(name).with_name("__init__.py"))
+    monkeypatch.syspath_prepend("../libs")
+    write("models/net.py", "import imported")
+    write("x.yaml", "_target_: named.net.Net")
+    executions.run("python train.py x.yaml")
+    for name in names:
+        write(name, "edited")
+    assert executions.changes() == names[:2]
+
+
+def test_added_and_deleted_modules_count_but_the_outputs_of_other_commands_do_not(executions):
+    write("models/unused.py", "# unused")
+    shutil.copy("train.py", "train-seed1.py")
+    write("out/first/config.py")
+    write("out/second/train.py", "an older version")
+    executions.run()
+    shutil.rmtree("out/first")
+    os.rename("train-seed1.py", "train-seed2.py")
+    shutil.copy("train.py", "out/second")
+    shutil.copytree("models", "out/third/models")
+    assert executions.changes() == []
+    write("models/v2/__init__.py", "# new")
+    os.remove("models/unused.py")
+    assert executions.changes() == ["models/unused.py", "models/v2/__init__.py"]
+
+
+@pytest.mark.parametrize("name", ["out/src/train.py", "loose.py", "imported.py", "dump.py", "result.yaml"])
+def test_a_file_that_the_script_creates_is_never_code(executions, name):
+    write("train.py", "open('imported.py', 'w').close(); import imported")
+    for number in range(3):
+        executions.run("python train.py dump.py result.yaml", {name: f"# {number}"})
+        assert executions.changes() == []
+        assert name not in executions.frozen()
+        write("util.py", f"# {number}")
+        assert executions.changes() == ["util.py"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [("--output r.yaml", "r.yaml"), ("scores.json", "scores.json"), ("", "out/train.py")],
+)
+def test_an_output_that_existed_before_the_first_execution_is_no_change(executions, arguments, name):
+    write(name, "of another command")
+    executions.run(f"python train.py {arguments}", {name: IMPORT_BY_NAME})
+    assert executions.changes() == []
+    assert bool(executions.inspect().notes) == (name == "scores.json")
+
+
+def test_a_module_that_the_user_adds_while_the_job_runs_is_frozen_or_named(executions):
+    executions.run(written={"loss.py": "", "models/new.py": ""})
+    write("util.py", "import loss")
+    assert executions.changes() == ["loss.py", "util.py"]
+    [note] = executions.inspect().notes
+    assert note.endswith("touch models/new.py")
+    Path("models/new.py").touch()
+    assert {"loss.py", "models/new.py"} <= executions.frozen()
+
+
+def test_the_files_of_the_next_command_are_no_outputs_of_the_last(executions):
+    executions.run(written={"next.py": "import loss", "loss.py": "", "next.yaml": ""})
+    executions.run("python next.py next.yaml")
+    assert {"next.py", "loss.py", "next.yaml"} <= executions.history.recorded.keys()
+
+
+def test_a_record_of_an_earlier_release_is_compared_only_by_its_files(executions):
+    executions.run("python train.py --config x.yaml")
+    executions.history = replace(executions.history, recorded=UserModules().digests(executions.job))
+    for name in ("x.yaml", "models/net.py", "new.py"):
+        write(name, "edited")
+    assert executions.changes() == []
+    write("util.py", "edited")
+    assert executions.changes() == ["util.py"]
+
+
+def test_private_files_leave_no_copy_and_no_digest(executions):
+    for name in ("keys.py", "keys.yaml"):
+        write(name, "sesame")
+        os.chmod(name, 0o600)
+    write("public.yaml", "sesame")
+    executions.run("python train.py keys.yaml public.yaml")
+    assert "keys.py" not in executions.frozen()
+    assert executions.history.recorded["keys.yaml"] != executions.history.recorded["public.yaml"]
+    write("keys.yaml", "another key")
+    assert executions.changes() == ["keys.yaml"]
+    os.chmod("train.py", 0o600)  # as with umask 077
+    assert "keys.py" in executions.frozen()
+
+
+def test_beyond_the_limits_the_imports_are_frozen_and_a_note_names_the_rest(executions, monkeypatch):
+    monkeypatch.setattr(project_search, "MAX_PACKAGE_FILES", 0)
+    assert executions.frozen() == {"train.py", "util.py"}
+    [note] = executions.inspect().notes
+    assert "1 more folders may be left out" in note
+
+
+def queue(command):
+    """Freeze a command's code, and return a function that runs it as a job would."""
+    snapshot = Snapshot([make_job(command)], Site(name="test"))
+    snapshot.store(os.path.abspath("../run"))
+    path = snapshot_path("../run", snapshot.record)
+    os.utime(path, (1, 1))  # so that every edit is later, however coarse the clock is
+    variables = os.environ | {"PYTHONPATH": path}
+    words = shlex.split(command)
+    return lambda: subprocess.run(words, env=variables, capture_output=True, text=True, check=False)
+
+
+LAYOUTS = {
+    "deleted-namespace": ("a/b/c/net.py", "", "a.b.c.net"),
+    "src": ("src/kit/net.py", "import sys; sys.path.append('src')", "kit.net"),
+    "linked-folder": ("../elsewhere/net.py", "", "linked.net"),
+    "finder-of-an-editable-install": (
+        "lib/net.py",
+        (
+            "import importlib.util, sys\n"
+            "class Finder:\n"
+            "    def find_spec(name, path, target):\n"
+            "        return importlib.util.spec_from_file_location(name, 'lib/net.py')\n"
+            "sys.meta_path.append(Finder)"
+        ),
+        "kit",
+    ),
+}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_queued_job_runs_the_old_version_of_a_module_that_it_imports_by_name(layout):
+    file, setup, module = LAYOUTS[layout]
+    write(file)
+    write("util.py", f"WORD = 'old'\n{setup}")
+    os.symlink("../elsewhere", "linked")
+    write("go.sh", f"python train.py {module}")
+    start = queue("bash go.sh")
+    for name in ("util.py", file):
+        write(name, "WORD = 'newer'")
+    shutil.rmtree("a", ignore_errors=True)
+    done = start()
+    assert (done.stdout, done.stderr) == ("old old\n", "")
+
+
+@pytest.mark.not_quick
+def test_a_job_warns_if_it_mixes_frozen_modules_with_an_added_one():
+    start = queue("python train.py added")
+    write("added.py", "WORD = 'newer'")
+    assert start().stderr == ""
+    write("util.py", "WORD = 'newer'")
+    done = start()
+    assert done.stdout == "old newer\n"
+    assert f"MIXES old and new code. {os.path.abspath('added.py')} is not frozen" in done.stderr
+
+
+@pytest.mark.not_quick
+def test_a_job_warns_if_its_script_executes_files_after_an_edit():
+    write("train.py", "exec(open('util.py').read())")
+    start = queue("python train.py")
+    assert start().stderr == ""
+    write("util.py", "WORD = 'newer'")
+    assert "may MIX old and new code" in start().stderr
+
+
+@pytest.mark.not_quick
+def test_a_job_warns_if_it_imports_the_frozen_copy_of_a_module_that_it_has_generated():
+    # The pause lets the file system's coarse clock pass the start of the process.
+    write("train.py", "import time; time.sleep(0.05); open('util.py', 'w').close(); import util")
+    assert "If your script generates this file" in queue("python train.py")().stderr
+
+
+@pytest.mark.not_quick
+def test_submit_runs_again_after_an_edit_but_not_after_its_own_outputs():
+    def submit():
+        words = ["submit", "--executor", "local", "--", "bash", "go.sh", "--config", "x.yaml"]
+        result = CliRunner().invoke(app, words)
+        assert result.exit_code == 0, result.stderr
+        return result
+
+    write("x.yaml", "width: 1")
+    write(
+        "go.sh", "mkdir -p out; cp -p *.py out; echo $$ | tee result.json >pid.py; python train.py models.net"
+    )
+    assert submit().stdout == "old old\n"
+    assert "NOTHING RUNS" in submit().stderr
+    write("models/net.py", "WORD = 'newer'")
+    write("x.yaml", "width: 2")
+    result = submit()
+    assert result.stdout == "old newer\n"
+    assert "has changed: models/net.py; x.yaml\n" in result.stderr
+    assert "NOTHING RUNS" in submit().stderr
