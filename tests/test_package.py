@@ -201,7 +201,9 @@ def test_a_wheel_from_the_sdist_has_every_file_and_the_commit(tmp_path):
     ignored = shutil.ignore_patterns(".*", "__pycache__", "*.egg-info", "build", "dist", "runs", "tests")
     shutil.copytree(ROOT, source, symlinks=True, ignore=ignored)
     commit = commit_all(source)
-    expected = output("find", "-L", "tokenmill", "-type", "f", cwd=source / "src").splitlines()
+    expected = output(
+        "find", "-L", "tokenmill", "hydra_plugins", "-type", "f", cwd=source / "src"
+    ).splitlines()
     build = "from setuptools import build_meta; build_meta.build_{}('..')"
     output(sys.executable, "-c", build.format("sdist"), cwd=source)
     [sdist] = tmp_path.glob("*.tar.gz")
@@ -211,7 +213,10 @@ def test_a_wheel_from_the_sdist_has_every_file_and_the_commit(tmp_path):
     with zipfile.ZipFile(*tmp_path.glob("*.whl")) as wheel:
         names = wheel.namelist()
         wheel.extractall(tmp_path / "installed")
-    assert {name for name in names if ".dist-info/" not in name} == {*expected, "tokenmill/commit.txt"}
+    others = ["tokenmill/commit.txt", "tokenmill_submitit.py"]
+    assert {name for name in names if ".dist-info/" not in name} == {*expected, *others}
+    [entry_points] = tmp_path.glob("installed/*.dist-info/entry_points.txt")
+    assert "[submitit]\nexecutor = tokenmill_submitit:TokenmillExecutor" in entry_points.read_text()
     assert any(name.endswith("licenses/NOTICE") for name in names)
     assert all(f"tokenmill/slurm/{site.name}" in names for site in ROOT.glob("slurm/example*.yaml"))
     version = output(sys.executable, "-m", "tokenmill.cli", "--version", cwd=tmp_path / "installed")

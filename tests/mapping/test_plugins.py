@@ -25,8 +25,8 @@ from omegaconf import OmegaConf
 @hydra.main(config_path=".", config_name="config")
 def main(config):
     job = HydraConfig.get().job
-    facts = {"config": OmegaConf.to_container(config, resolve=True), "number": job.get("num"), "name": job.name}
-    facts |= {"folder": os.getcwd(), "setup": os.environ.get("OF_SETUP")}
+    facts = {"config": OmegaConf.to_container(config, resolve=True), "number": job.get("num")}
+    facts |= {"name": job.name, "folder": os.getcwd(), "setup": os.environ.get("OF_SETUP")}
     ids = {"hydra": job.get("id"), "slurm": os.environ.get("SLURM_JOB_ID")}
     with open(HydraConfig.get().runtime.output_dir + "/result.json", "w") as file:
         json.dump({"facts": facts, "ids": ids, "has_tokenmill": "tokenmill" in sys.modules}, file)
@@ -47,7 +47,8 @@ def in_own_folder(tmp_path, monkeypatch):
 def run_app():
     pytest.importorskip("hydra")
     Path("app.py").write_text(APP)
-    Path("config.yaml").write_text("rate: 1\ndouble: ${twice:${rate}}\n")
+    Path("config.yaml").write_text("rate: 1\ndouble: ${twice:${rate}}\nparts: [{_target_: named.Part}]\n")
+    Path("named.py").write_text("class Part: pass\n")
     return lambda *words: subprocess.run(
         [sys.executable, "app.py", *words], capture_output=True, text=True, check=False
     )
@@ -126,4 +127,7 @@ def test_a_sweep_has_the_results_of_another_launcher(run_app, fake_slurm, monkey
     ours = read_results("ours")
     assert [result["facts"]["config"]["double"] for result in ours] == [6, 0, 4]
     assert [result["facts"] for result in ours] == [result["facts"] for result in read_results("theirs")]
-    assert len({result["ids"]["hydra"] for result in ours}) == 3
+    for kind in ("hydra", "slurm"):
+        assert len({result["ids"][kind] for result in ours}) == 3
+    archives = Path("ours").rglob("code/*.zip")
+    assert any(b"named.py" in archive.read_bytes() for archive in archives), "_target_ is not frozen"

@@ -20,11 +20,14 @@ import submitit
 from submitit.core.utils import FailedSubmissionError
 
 import tokenmill
-from tokenmill.api.submitit import groups, jobs
+from tokenmill.api.submitit import groups, jobs, starting
 from tokenmill.api.submitit.parameters import build_request
+from tokenmill.backends.slurm.scripts.request import Need, request_flags
 from tokenmill.errors import ConfigError
 from tokenmill.mapping.submitit import supervisor
 from tokenmill.mapping.submitit.call import CallSettings
+from tokenmill.mapping.submitit.slurm_ids import write_srun_wrapper
+from tokenmill.run_folder.jobs.job import GangPart
 
 pytestmark = pytest.mark.not_quick
 
@@ -47,10 +50,11 @@ def started(monkeypatch):
     return found
 
 
-def work(job, *, limit_seconds=600):
+def work(job, *, limit_seconds=600, **values):
     """Run all ranks of a job until it ends or is stopped."""
     size = str(job.num_tasks)
     settings = CallSettings(os.path.abspath("logs/%j"), [], limit_seconds, 0, is_gang=job.num_tasks > 1)
+    settings = settings._replace(**values)
     command = [sys.executable, "-u", "-m", supervisor.__name__, json.dumps(settings), job.job_id]
     shared = os.environ | {"WORLD_SIZE": size, "GROUP_WORLD_SIZE": "1", "GROUP_RANK": "0"}
     ranks = map(str, range(job.num_tasks))
@@ -175,7 +179,10 @@ def test_a_loop_is_gathered_until_the_variables_change(executor, started, monkey
 @pytest.mark.parametrize(
     ("parameters", "name"),
     [
-        ({"slurm_dependency": "afterok:1"}, "slurm_dependency"),
+        ({"slurm_dependency": "singleton"}, "slurm_dependency"),
+        ({"slurm_dependency": "afterok:1799076302953569897"}, "it is not in"),
+        ({"slurm_dependency": "after:1799076302953569897"}, "write afterok or"),
+        ({"mem_gb": 0, "slurm_mem_per_cpu": "1G"}, "slurm_mem_per_cpu"),
         ({"slurm_additional_parameters": {"array": "1-3"}}, "array"),
         ({"gpus_per_node": 3, "tasks_per_node": 2}, "gpus_per_node"),
         ({"gpus_per_node": 3, "slurm_gres": "gpu:2"}, "slurm_gres"),
@@ -216,6 +223,7 @@ def test_a_job_ends_with_its_run(executor, started, monkeypatch):
     monkeypatch.setattr(jobs, "RUN_POLL_SECONDS", 0)
     monkeypatch.setattr(jobs, "_poll_run", lambda _: "FAILED")
     assert [job.state, job.state] == ["PENDING", "FAILED"]
+    assert "never started; see: tokenmill status" in job.stderr()
 
 
 @pytest.mark.parametrize(("is_timeout", "num_tasks"), [(False, 2), (True, 1)])
@@ -290,3 +298,98 @@ def test_each_item_of_a_map_is_a_world_of_its_own():
 def test_each_item_of_a_map_continues_from_its_own_checkpoint():
     counter = make_counter(1, lambda: signal.raise_signal(signal.SIGTERM))
     assert tokenmill.map(counter, [1, 2], "run", executor="local", batch_size=2) == [2, 2]
+
+
+def test_a_call_keeps_its_own_slurm_ids_across_restarts(executor, started, monkeypatch):
+    def note_ids():
+        prefixes = ("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_ARRAY_")
+        ids = {name: int(value) for name, value in os.environ.items() if name.startswith(prefixes)}
+        with open(f"ids_{submitit.JobEnvironment().job_id}", "a") as file:
+            print(json.dumps(ids), file=file)
+
+    class Restarted(submitit.helpers.Checkpointable):
+        has_started = False
+
+        def __call__(self):
+            note_ids()
+            if not self.has_started:
+                self.has_started = True
+                signal.raise_signal(signal.SIGUSR2)
+
+    for name in ("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID"):
+        monkeypatch.setenv(name, "66")
+    calls = [*executor.submit_array([Restarted(), note_ids]), executor.submit_array([note_ids])[0]]
+    starts = []
+    for job in calls:
+        work(job, array_size=started[0].array_size)
+        starts.append([json.loads(line) for line in Path(f"ids_{job.job_id}").read_text().splitlines()])
+    [first, again], [second], [single] = starts
+    assert first == again
+    ids = [each["SLURM_JOB_ID"] for each in (first, second, single)]
+    assert ids == [int(job.get_info()["JobIDRaw"]) for job in calls]
+    assert len({*ids, first["SLURM_ARRAY_JOB_ID"]}) == 4
+    assert all(2**31 < number < 2**32 for number in ids)
+    assert single == {"SLURM_JOB_ID": ids[2], "SLURM_JOBID": ids[2]}
+    assert second["SLURM_ARRAY_JOB_ID"] == first["SLURM_ARRAY_JOB_ID"]
+    assert [second[f"SLURM_ARRAY_TASK_{name}"] for name in ("ID", "COUNT", "MAX")] == [1, 2, 1]
+
+
+def test_srun_in_a_call_gets_the_real_job_id(executor, started, monkeypatch):
+    Path("bin").mkdir()
+    Path("bin/srun").write_text('#!/bin/sh\necho "$SLURM_JOB_ID $1"')
+    Path("bin/srun").chmod(0o755)
+    wrapper_folder = write_srun_wrapper(os.path.abspath("logs/runs"))
+    monkeypatch.setenv("PATH", os.pathsep.join([wrapper_folder, os.path.abspath("bin"), os.environ["PATH"]]))
+    monkeypatch.setenv("SLURM_JOB_ID", "66")
+    job = executor.submit(subprocess.getoutput, "srun 'a b'; SLURM_JOB_ID=7 srun other")
+    work(job, wrapper_folder=wrapper_folder)
+    assert job.result() == "66 a b\n7 other"
+
+
+@pytest.mark.parametrize("parameters", [{"mem_gb": 0}, {"slurm_additional_parameters": {"mem": 0}}])
+def test_a_call_with_all_memory_is_not_packed(executor, started, parameters):
+    Path("packed.yaml").write_text("packing: always\nflags: {mem-per-cpu: 2G}\n")
+    executor._executor.site = "packed.yaml"
+    executor.update_parameters(**parameters)
+    executor.submit(abs, 1)
+    site = starting._build_site(started[0]).for_kind(has_gpus=False, section="submitit")
+    flags = request_flags(Need(part=GangPart(ranks=1), seconds=60), site, {})
+    assert {name: value for name, value in flags.items() if name.startswith("mem")} == {"mem": "0"}
+    assert site.packing == "never"
+
+
+def test_a_dependency_on_a_call_waits_for_its_run(executor, started):
+    ended = executor.submit(abs, 1)
+    work(ended)
+    array = tokenmill.AutoExecutor("other, folder/%j").map_array(abs, [1, 2])
+    os.makedirs(started[1].run_dir)
+    Path(started[1].run_dir, groups.JOB_IDS).touch()
+    array_id = array[0].job_id.partition("_")[0]
+    executor.update_parameters(
+        slurm_additional_parameters={"dependency": f"afterok:5:{ended.job_id}:{array_id}"}
+    )
+    executor.submit(abs, 1)
+    assert started[2].run_dependency == f"afterok:5,afterany:{started[1].run_dir.replace(',', '%2C')}"
+    assert [job_id for _, _, job_id in started[2].awaited] == [ended.job_id, array_id]
+
+
+@pytest.mark.slow_except("afterok-0-CANCELLED")
+@pytest.mark.parametrize(
+    ("kind", "divisor", "state"),
+    [
+        ("afterok", 1, "COMPLETED"),
+        ("afterok", 0, "CANCELLED"),
+        ("afternotok", 1, "CANCELLED"),
+        ("afternotok", 0, "COMPLETED"),
+        ("afterany", 0, "COMPLETED"),
+    ],
+)
+def test_a_call_checks_how_the_awaited_array_has_ended(executor, started, kind, divisor, state):
+    array = executor.map_array(divmod, [1, 1], [1, divisor])
+    for parent in array:
+        work(parent)
+    executor.update_parameters(slurm_dependency=f"{kind}:{array[0].job_id.partition('_')[0]}")
+    job = executor.submit(abs, -3)
+    work(job, awaited=started[-1].awaited)
+    assert job.state == state
+    assert ("can never be fulfilled" in job.stderr()) == (state == "CANCELLED")

@@ -12,6 +12,7 @@ from typing import Any
 import submitit
 from submitit.core.utils import DelayedSubmission, JobPaths
 
+from tokenmill.api.submitit.dependencies import CallDependency, resolve_dependency
 from tokenmill.api.submitit.groups import CallGroup, gather, mark_pending
 from tokenmill.api.submitit.jobs import PooledJob
 from tokenmill.api.submitit.parameters import CallRequest, build_request, check_names, refuse
@@ -33,6 +34,8 @@ class PoolingExecutor(submitit.SlurmExecutor):
 
     job_class = PooledJob
     site = ""
+    code_names: tuple[str, ...] = ()
+    """Dotted names that the calls will import by name, so that their modules are frozen too."""
     _accepted: CallGroup | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -52,12 +55,19 @@ class PoolingExecutor(submitit.SlurmExecutor):
             raise refuse("python", "give only the path of Python; a container belongs into a site's file")
         if request.is_gang and 0 < request.max_parallel < len(delayed_submissions):
             raise refuse("array_parallelism", "leave it out; each job of several tasks is queued by itself")
+        dependency = CallDependency()
+        if request.dependency:
+            dependency = resolve_dependency(request.dependency, str(self.folder))
         group = CallGroup(
             folder=str(self.folder),
             request=request,
             site=self.site,
             python="" if python == sys.executable else python,
             job_ids=self._store(delayed_submissions, request),
+            array_size=len(delayed_submissions) if len(delayed_submissions) > 1 else 0,
+            run_dependency=dependency.of_run,
+            awaited=dependency.awaited,
+            code_names=self.code_names,
         )
         job_ids = list(group.job_ids)  # the group may grow
         if request.is_gang:

@@ -14,11 +14,14 @@ from tokenmill.api.submitit.parameters import CallRequest
 from tokenmill.base.child_python import same_path_command
 from tokenmill.base.environment import variables
 from tokenmill.mapping.submitit.job_files import JobFiles
+from tokenmill.mapping.submitit.slurm_ids import compute_slurm_id
 
 __all__: list[str] = []
 
 QUIET_SECONDS = 1.0
 MAX_GATHER_SECONDS = 30.0
+MAX_QUEUEING_SECONDS = 600.0
+"""The time after which a call that has no run yet is taken to have lost its program."""
 _NOT_OWN = sys.stdlib_module_names | {"tokenmill", "__main__", "__mp_main__"}
 _PLUGINS = ("tokenmill_submitit", "hydra_plugins.tokenmill_launcher")
 """Our modules outside of the package. An editable installation has them outside of site-packages too."""
@@ -37,6 +40,13 @@ class CallGroup:
     working_dir: str = field(default_factory=os.getcwd)
     environment: dict[str, str] = field(default_factory=variables, repr=False)
     job_ids: list[str] = field(compare=False)
+    array_size: int = field(default=0, compare=False)
+    """The number of calls of the array, which is divided among several groups if its calls are gangs."""
+    run_dependency: str = field(default="", compare=False)
+    awaited: tuple[tuple[str, str, str], ...] = field(default=(), compare=False)
+    """The request's dependency, as ``CallDependency`` has it."""
+    code_names: tuple[str, ...] = ()
+    """Dotted names whose modules are frozen, beside those that the program has imported."""
 
     @property
     def run_dir(self) -> str:
@@ -53,7 +63,7 @@ class CallGroup:
         try:
             done = subprocess.run(
                 same_path_command("tokenmill.api.submitit.starting"),
-                input=pickle.dumps((self, _list_own_modules())),
+                input=pickle.dumps((self, [*_list_own_modules(), *self.code_names])),
                 capture_output=True,
                 cwd=self.working_dir,
                 env=self.environment,
@@ -86,6 +96,8 @@ def _list_own_modules() -> list[str]:
 
 
 _lock = threading.Lock()
+_folders: dict[str, str] = {}
+"""The executor's folder for the id of each call and array that this process has submitted."""
 _open_groups: list[CallGroup] = []
 os.register_at_fork(after_in_child=_open_groups.clear)  # their threads stay with the parent
 
@@ -107,9 +119,14 @@ def gather(group: CallGroup) -> None:
 def mark_pending(group: CallGroup, run_dir: str) -> None:
     """Record the run in which the jobs of a group wait."""
     for job_id in group.job_ids:
-        JobFiles(group.folder, job_id).set_state(
-            "PENDING", JobID=job_id, Run=run_dir, Submit=str(time.time())
-        )
+        _folders[job_id.partition("_")[0]] = group.folder
+        ids = {"JobID": job_id, "JobIDRaw": str(compute_slurm_id(job_id))}  # sacct's names
+        JobFiles(group.folder, job_id).set_state("PENDING", Run=run_dir, Submit=str(time.time()), **ids)
+
+
+def find_folder(job_id: str) -> str:
+    """Return the folder of a call or an array; empty unless this process has submitted it."""
+    return _folders.get(job_id.partition("_")[0], "")
 
 
 def _start_when_quiet(group: CallGroup) -> None:

@@ -1,5 +1,6 @@
 """The jobs that ``submit`` returns. All their state is in files, so another program can reopen them."""
 
+import contextlib
 import os
 import time
 from collections.abc import Sequence
@@ -7,9 +8,10 @@ from pathlib import Path
 from typing import TypeVar
 
 import submitit
+from submitit.core.utils import JobPaths
 from submitit.slurm.slurm import SlurmInfoWatcher
 
-from tokenmill.api.submitit.groups import JOB_IDS
+from tokenmill.api.submitit.groups import JOB_IDS, MAX_QUEUEING_SECONDS
 from tokenmill.errors import TokenmillError
 from tokenmill.mapping.submitit.job_files import CANCEL, FINAL_STATES, PREEMPT, TIMEOUT, JobFiles
 
@@ -17,7 +19,6 @@ __all__: list[str] = []
 
 Result = TypeVar("Result")
 RUN_POLL_SECONDS = 30.0
-MAX_QUEUEING_SECONDS = 600.0
 _polls: dict[str, tuple[float, str, str]] = {}
 """For each run, the time of its last poll, and the ends that this poll and the one before it have found."""
 
@@ -25,8 +26,9 @@ _polls: dict[str, tuple[float, str, str]] = {}
 class _FileWatcher(SlurmInfoWatcher):
     """Answers from a job's files, and from its run if that has ended without the job."""
 
-    def __init__(self, files: JobFiles) -> None:
+    def __init__(self, files: JobFiles, log: Path) -> None:
         super().__init__()
+        self._log = log
         self._files = files
 
     def update(self) -> None:
@@ -39,7 +41,12 @@ class _FileWatcher(SlurmInfoWatcher):
         is_overdue = time.time() > float(info.get("Submit", "inf")) + MAX_QUEUEING_SECONDS
         if is_overdue and not os.path.exists(info["Run"]):
             return info | {"State": "FAILED", "Reason": "its program was killed before it queued the call"}
-        return info | {"State": _find_end(info["Run"]) or info["State"]}
+        end = _find_end(info["Run"])
+        if end == "FAILED" and not self._log.exists():
+            # submitit shows this log in the error of result(). A colleague may not be allowed to write it.
+            with contextlib.suppress(OSError):
+                self._log.write_text(f"the job never started; see: tokenmill status {info['Run']}\n")
+        return info | {"State": end or info["State"]}
 
 
 def _find_end(run_dir: str) -> str:
@@ -74,7 +81,7 @@ class PooledJob(submitit.SlurmJob[Result]):
         self._files = JobFiles(self._folder, job_id)
         self._is_pooled = bool(self._files.read("state.json"))  # else plain submitit has submitted it
         if self._is_pooled:
-            self.watcher = _FileWatcher(self._files)
+            self.watcher = _FileWatcher(self._files, JobPaths(self._folder, job_id).stderr)
         super().__init__(folder, job_id, tasks)
 
     def cancel(self, check: bool = True) -> None:

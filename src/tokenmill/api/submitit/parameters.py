@@ -16,7 +16,6 @@ _PLACEMENT = ("partition", "account", "qos", "constraint", "reservation", "exclu
 _RESOURCES = ("cpus_per_task", "mem", "mem_per_cpu", "mem_per_gpu")
 _LOGS = "the logs are in the executor's folder"
 _REFUSED = {
-    "dependency": "job ids are not SLURM's; call result() of the earlier job before you submit",
     "teardown": "calls share SLURM jobs; clean up in a `finally` block of the function",
     "array": "use map_array",
     "ntasks": "give nodes and tasks_per_node",
@@ -42,6 +41,8 @@ class CallRequest:
     max_parallel: int
     """0 if the user has set no limit."""
     stderr_to_stdout: bool
+    dependency: str
+    """In sbatch's syntax, with the ids of SLURM's jobs or of our calls."""
     setup: list[str]
     srun_args: list[str]
     placement: dict[str, Any]
@@ -55,6 +56,11 @@ class CallRequest:
     def num_tasks(self) -> int:
         """The number of ranks of a call."""
         return self.num_nodes * self.tasks_per_node
+
+    @property
+    def takes_all_memory(self) -> bool:
+        """Whether a call gets all memory of its nodes."""
+        return self.sbatch_flags.get("mem") == "0"
 
     @property
     def is_gang(self) -> bool:
@@ -82,7 +88,7 @@ def build_request(parameters: Mapping[str, Any]) -> CallRequest:
     """Translate parameters; raises ``ConfigError`` for those that cannot be honoured together."""
     left = check_names(parameters)
     tasks_per_node = max(1, int(left.pop("ntasks_per_node", 1)))
-    resources = {name: left.pop(name) for name in _RESOURCES if name in left}
+    resources = _take_resources(left)
     placement = {name: str(left.pop(name)) for name in _PLACEMENT if name in left}
     gpu_type, num_gpus = _take_gpus(left, tasks_per_node)
     if gpu_type:
@@ -105,6 +111,7 @@ def build_request(parameters: Mapping[str, Any]) -> CallRequest:
         notice_seconds=int(min(left.pop("signal_delay_s", _DEFAULT_NOTICE_SECONDS), limit_seconds / 2)),
         max_parallel=left.pop("array_parallelism", 0),
         stderr_to_stdout=left.pop("stderr_to_stdout", False),
+        dependency=str(left.pop("dependency", "")),
         setup=list(left.pop("setup", ())),
         srun_args=list(left.pop("srun_args", ())),
         placement=placement,
@@ -114,6 +121,17 @@ def build_request(parameters: Mapping[str, Any]) -> CallRequest:
     if request.is_gang and not uses_srun:
         raise refuse("use_srun", "leave it out; srun starts the tasks of a job that has several")
     return request
+
+
+def _take_resources(left: dict[str, Any]) -> dict[str, Any]:
+    """Remove and return the cores and the memory. ``mem=0`` is no amount, so it stays a flag of sbatch."""
+    resources = {name: left.pop(name) for name in _RESOURCES if name in left}
+    if re.fullmatch(r"0+([KMGT]B?)?", str(resources.get("mem")), re.IGNORECASE):
+        if other := resources.keys() & {"mem_per_cpu", "mem_per_gpu"}:
+            raise refuse(min(other), "leave it out; mem_gb=0 already asks for all memory of a node")
+        del resources["mem"]
+        left["mem"] = "0"
+    return resources
 
 
 def _take_gpus(left: dict[str, Any], tasks_per_node: int) -> tuple[str, int]:

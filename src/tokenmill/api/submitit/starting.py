@@ -29,6 +29,7 @@ from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.mapping.submitit import supervisor
 from tokenmill.mapping.submitit.call import NOTICE, CallSettings
+from tokenmill.mapping.submitit.slurm_ids import write_srun_wrapper
 from tokenmill.run_folder.jobs.job import Resources
 
 __all__: list[str] = []
@@ -43,7 +44,9 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
     """Queue the run of a group, with the modules of ``code_names`` frozen."""
     request = group.request
     site = _build_site(group)
-    placement = PlacementOptions(site=_save_site(site, group.run_dir), **request.placement)
+    placement = PlacementOptions(
+        site=_save_site(site, group.run_dir), dependency=group.run_dependency or None, **request.placement
+    )
     flags = read_keyword_flags(_build_resources(group))
     settings = CallSettings(
         folder=group.folder,
@@ -52,6 +55,9 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
         notice_seconds=request.notice_seconds,
         stderr_to_stdout=request.stderr_to_stdout,
         is_gang=request.is_gang,
+        array_size=group.array_size,
+        wrapper_folder=write_srun_wrapper(os.path.dirname(group.run_dir)),
+        awaited=group.awaited,
     )
     how = (RunMode(detach=True), placement, NotifyOptions(), output_of_function(quiet=True))
     if request.is_gang:
@@ -94,13 +100,14 @@ def _build_site(group: CallGroup) -> Site:
     site = recipes.load_site(group.site) if group.site else Site(name=_SECTION)
     flat = site.for_kind(has_gpus="gpus_per_task" in request.resources)
     flags = dict(request.sbatch_flags)
-    if not any(name.startswith("mem") for name in (*request.resources, *flat.flags)):
+    if not any(name.startswith("mem") for name in (*request.resources, *flat.flags, *flags)):
         flags["mem-per-cpu"] = ""  # as under submitit, the cluster's default holds
     section = SiteSection(
         flags=flags,
         setup=(*flat.setup, *request.setup),
         srun_args=(*flat.srun_args, *request.srun_args),
         python=group.python or None,
+        packing="never" if request.takes_all_memory else None,  # packed workers would divide the memory
     )
     # The gate gets the caller's variables too, since it submits the workers that continue the run.
     return replace(site, flags={"export": "ALL", **site.flags}, sections={_SECTION: section})

@@ -4,6 +4,7 @@
                                                     │            ``call``
                                                ``job_files`` ◀─▶ the caller's ``Job``
 
+``slurm_ids`` gives each call its own ``SLURM_JOB_ID``.
 ``items`` gives the items of a plain map the surroundings that submitit's helpers expect.
 """
 

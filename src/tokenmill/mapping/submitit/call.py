@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,6 +25,7 @@ from tokenmill.base import system
 from tokenmill.base.environment import set_variables, unset_variables, variable
 from tokenmill.base.internals import require_internal
 from tokenmill.mapping.submitit.items import TORCH_VARIABLES, keep_own_gpus
+from tokenmill.mapping.submitit.slurm_ids import show_own_ids
 
 __all__: list[str] = []
 
@@ -60,6 +61,12 @@ class CallSettings(NamedTuple):
     """The time before the limit at which a call is asked to checkpoint."""
     stderr_to_stdout: bool = False
     is_gang: bool = False
+    array_size: int = 0
+    """The number of calls of the array; 0 if they were submitted one by one."""
+    wrapper_folder: str = ""
+    """The folder of the wrapper of ``srun``."""
+    awaited: Sequence[Sequence[str]] = ()
+    """The type of dependency, the folder and the id of each call or array that has to end first."""
 
 
 class AttemptPaths(JobPaths):
@@ -117,6 +124,7 @@ def start_call(settings: CallSettings, paths: AttemptPaths, has_timed_out: Calla
         _detach(parent)
         _open_files(paths, stderr_to_stdout=settings.stderr_to_stdout)
         _describe_job(str(paths.job_id), is_gang=settings.is_gang)
+        show_own_ids(str(paths.job_id), settings.array_size, settings.wrapper_folder)
         sys.path += [folder for folder in settings.module_folders if folder not in sys.path]
         environments["slurm"] = _Environment()
         environments["slurm"].has_timed_out = has_timed_out

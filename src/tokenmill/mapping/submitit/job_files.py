@@ -7,6 +7,7 @@ They are beside submitit's own pickles and logs, and each has one writer at a ti
     ID_RANK_ended   the last attempt that a rank other than 0 has ended
 """
 
+import itertools
 import json
 import os
 import uuid
@@ -26,6 +27,7 @@ class JobFiles:
     """The files of one job; ``folder`` may have submitit's placeholders, such as ``%j``."""
 
     def __init__(self, folder: str, job_id: str) -> None:
+        self.job_id = job_id
         self._prefix = f"{JobPaths(folder, job_id).folder}/{job_id}_"
 
     def read(self, name: str) -> str:
@@ -55,3 +57,12 @@ class JobFiles:
     def has_ended(self) -> bool:
         """Return whether the job will not run again."""
         return self.read_info()["State"] in FINAL_STATES
+
+
+def list_calls(folder: str, job_id: str) -> list[JobFiles]:
+    """Return the call with an id, or all calls of the array with that id; none for an unknown id."""
+    call = JobFiles(folder, job_id)
+    if call.read("state.json"):
+        return [call]
+    tasks = (JobFiles(folder, f"{job_id}_{index}") for index in itertools.count())
+    return list(itertools.takewhile(lambda task: task.read("state.json"), tasks))

@@ -5,6 +5,7 @@ causes in the other ranks never become the job's result.
 """
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -16,7 +17,7 @@ from tokenmill.base.environment import variable
 from tokenmill.mapping.signals import describe_exit, handling_signals
 from tokenmill.mapping.submitit import call
 from tokenmill.mapping.submitit.call import NOTICE, AttemptPaths, CallSettings
-from tokenmill.mapping.submitit.job_files import FINAL_STATES, TIMEOUT, JobFiles
+from tokenmill.mapping.submitit.job_files import FINAL_STATES, TIMEOUT, JobFiles, list_calls
 
 __all__: list[str] = []
 
@@ -30,6 +31,7 @@ _STEP_VARIABLES = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID")
 def run_job(settings: CallSettings, job_id: str) -> None:
     """Run a job to its end, or until the worker is stopped; the runner then starts it again."""
     files = JobFiles(settings.folder, job_id)
+    _check_awaited(settings, files)
     stops: list[int] = []
     with handling_signals([NOTICE, signal.SIGTERM], lambda number, _: stops.append(number)):
         for count in itertools.count():
@@ -37,6 +39,35 @@ def run_job(settings: CallSettings, job_id: str) -> None:
                 break
             _Attempt(settings, job_id, count, stops).run()
     print(f"job {job_id}: {files.read_info()['State']}")
+
+
+def _check_awaited(settings: CallSettings, files: JobFiles) -> None:
+    """Cancel a job whose dependency on other calls has failed, as ``--kill-on-invalid-dep`` would."""
+    if not settings.awaited or files.read_info()["State"] != "PENDING":  # a restart is not checked again
+        return
+    reasons = (_explain_failed_dependency(*condition) for condition in settings.awaited)
+    reason = next(filter(None, reasons), "")
+    if not reason:
+        return
+    # Each rank of a gang comes to the same result, so none starts the call and none needs to wait for rank 0.
+    paths = AttemptPaths(settings.folder, files.job_id)
+    log = paths.stdout if settings.stderr_to_stdout else paths.stderr
+    log.write_text(f"the job is cancelled, since its dependency can never be fulfilled: {reason}\n")
+    files.set_state("CANCELLED", Reason="DependencyNeverSatisfied")
+
+
+@functools.cache
+def _explain_failed_dependency(kind: str, folder: str, job_id: str) -> str:
+    """Return why a call or an array, whose run has ended, does not fulfil a dependency; empty if it does."""
+    calls = list_calls(folder, job_id)
+    if not calls:
+        return f"the files of job {job_id} are no longer in {folder}"
+    failed = next((call for call in calls if call.read_info()["State"] != "COMPLETED"), None)
+    if kind == "afterok" and failed:
+        return f"job {failed.job_id} has not completed; its state is {failed.read_info()['State']}"
+    if kind == "afternotok" and not failed:
+        return f"job {job_id} has completed, and afternotok needs a failure"
+    return ""
 
 
 class _Attempt:

@@ -1,0 +1,246 @@
+"""``--dependency`` and ``--after``, on the fake SLURM. Most tests play the gates themselves."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.backends.slurm import controller
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run
+from tokenmill.cli import app
+from tokenmill.errors import ConfigError
+from tokenmill.executors.waiting.dependency import parse_dependency, quote_run, read_open_dependency
+
+pytestmark = pytest.mark.not_quick
+
+RUN = "run words.yaml --set lines=lines.jsonl --site lab.yaml"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(Path(__file__).parents[2] / "support/words.yaml", ".")
+    Path("lines.jsonl").write_text("a line\n")
+    Path("lab.yaml").write_text("poll_seconds: 0.1\nsettle_seconds: 0\nshare_allocations: never\n")
+
+
+@pytest.fixture
+def held(fake_slurm):
+    """A SLURM on which only the dependency job and the test's own jobs start."""
+    sbatch = Path(shutil.which("sbatch"))
+    wrapper = Path("bin/sbatch")
+    wrapper.parent.mkdir()
+    wrapper.write_text(f"""#!/bin/sh
+for last; do :; done
+grep -qs 'job-name=tokenmill-' "$last" && ! grep -q tokenmill-dependency "$last" && set -- --hold "$@"
+exec {sbatch} "$@"
+""")
+    wrapper.chmod(0o755)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(wrapper.parent.absolute()), prepend=":")
+        yield
+
+
+def invoke(line, code=0):
+    result = CliRunner().invoke(app, shlex.split(line))
+    assert result.exit_code == code, result.output
+    return " ".join(result.output.split())
+
+
+def slurm(line):
+    return subprocess.check_output(shlex.split(line), text=True).strip()
+
+
+def list_queue():
+    """Return the id and the dependency of our queued jobs, by their kind or their name in the recipe."""
+    rows = [line.split("|") for line in slurm("squeue --noheader --format=%j|%F|%E").splitlines()]
+    return {
+        row[0].split("-")[1]: (row[1], row[2].replace("(unfulfilled)", "")) for row in rows if "-" in row[0]
+    }
+
+
+def wait_for(condition):
+    while not condition():
+        time.sleep(0.05)
+
+
+def release(job_id):
+    slurm(f"scontrol release {job_id}")
+    wait_for(lambda: "dependency" not in list_queue())
+
+
+def play_gate(run, monkeypatch, code=0):
+    slurm(f"scancel {list_queue()['gate'][0]}")
+    with monkeypatch.context() as patch:
+        patch.setenv("SLURM_JOB_NAME", "tokenmill-gate-00000000-c0")
+        return invoke(f"drive {run} --controller gate", code)
+
+
+@pytest.mark.parametrize(
+    ("text", "jobs"),
+    [
+        ("afterok:1:2_3,afterany:4", "afterok:1,afterok:2_3,afterany:4"),
+        ("afterok:1:2?after:3+10", "afterok:1:2?after:3+10"),
+        ("7", "afterany:7"),
+        ("", ""),
+    ],
+)
+def test_the_syntax_of_sbatch_is_read(text, jobs):
+    assert parse_dependency(text).jobs == jobs
+
+
+@pytest.mark.parametrize(
+    ("text", "fix"),
+    [
+        ("afterok:", "variable of your shell"),
+        ("afterok:1,afterok:2?afterok:3", "join all conditions"),
+        ("afterOK:1", "begin each condition"),
+        ("singleton", "leave it out"),
+        ("aftercorr:1", "write afterok"),
+        ("afterok:runs/typo", "neither a job id nor"),
+        ("afterok:1799076302953569897", "no id of SLURM"),
+        ("afterok:1\n#SBATCH --hold", "neither a job id nor"),
+    ],
+)
+def test_a_wrong_dependency_is_refused(text, fix):
+    with pytest.raises(ConfigError, match=fix):
+        parse_dependency(text)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("run words.yaml --executor processes --dependency afterok:1", "has no option --dependency"),
+        ("run words.yaml --site mute.yaml --dependency afterok:1 --detach", "leave out --detach"),
+        ("run words.yaml --after 1 --detach", "join the two commands with &&"),
+        ("run words.yaml --site mute.yaml --after 1 --detach", "nodes_can_submit"),
+        ("run words.yaml --site lab.yaml --after 1", "add --detach"),
+        ("run words.yaml --site lab.yaml --after 1 --dependency afterok:2 --detach", "with --after"),
+        ("run words.yaml --site lab.yaml --after runs/typo --detach", "no such run"),
+        ("run words.yaml --site lab.yaml --after 1 --colour red --detach", "--colour"),
+    ],
+)
+def test_a_command_that_could_not_wait_is_refused(fake_slurm, line, words):
+    Path("mute.yaml").write_text("nodes_can_submit: false\n")
+    result = CliRunner().invoke(app, [*shlex.split(line), "--set", "lines=lines.jsonl"])
+    assert result.exit_code
+    assert words in " ".join(result.output.split())
+    assert not list_queue()
+
+
+def test_jobs_are_submitted_after_the_dependency_and_never_carry_it(held, monkeypatch):
+    parent = slurm("sbatch --parsable --hold --wrap true")
+    command = f"{RUN} --run-dir run --dependency afterok:{parent} --detach"
+    invoke(command)
+    invoke(command)
+    queue = list_queue()
+    assert len(slurm("squeue --noheader").splitlines()) == 3
+    assert queue["dependency"][1] == f"afterok:{parent}"
+    assert queue["gate"][1] == f"afterany:{queue['dependency'][0]}"
+    assert f"it is submitted after afterok:{parent}" in invoke("status run")
+
+    release(parent)
+    play_gate("run", monkeypatch)
+    first, second = json.loads(Path("run/run.json").read_text())["jobs"][:2]
+    queue = list_queue()
+    assert queue[first["name"]][1] == "(null)"
+    assert queue[second["name"]][1] == f"afterok:{queue[first['name']][0]}"
+
+    # Neither a resume nor the same command waits again, when SLURM may have forgotten the parent.
+    monkeypatch.setattr(controller, "start_dependency_job", None)
+    for line in ("resume run --detach", command):
+        invoke("cancel run")
+        invoke(line)
+        assert first["name"] in list_queue()
+
+
+def test_a_failed_dependency_stops_the_run_until_it_is_dropped(held, monkeypatch):
+    parent = slurm("sbatch --parsable --hold --wrap false")
+    invoke(f"{RUN} --run-dir run --dependency afterok:{parent} --detach")
+    release(parent)
+    assert "can never be fulfilled" in play_gate("run", monkeypatch, code=1)
+    assert not list_queue()
+    assert "stopped" in CliRunner().invoke(app, ["status", "run"]).output
+    assert "--dependency ''" in invoke("resume run --detach", code=1)
+    assert not list_queue()
+    invoke("resume run --detach --dependency ''")
+    assert len(list_queue()) > 1
+
+
+@pytest.mark.slow
+def test_a_cancelled_run_waits_again_and_a_new_dependency_replaces_the_old(held):
+    first, second = (slurm("sbatch --parsable --hold --wrap true") for _ in range(2))
+    invoke(f"{RUN} --run-dir run --dependency afterok:{first} --detach")
+    invoke("cancel run")
+    assert not list_queue()
+    invoke("resume run --detach")
+    assert list_queue()["dependency"][1] == f"afterok:{first}"
+    invoke(f"resume run --detach --dependency afterany:{second}")
+    queue = list_queue()
+    assert len(slurm("squeue --noheader").splitlines()) == 4
+    assert queue["dependency"][1] == f"afterany:{second}"
+    assert queue["gate"][1] == f"afterany:{queue['dependency'][0]}"
+    assert "cannot wait for itself" in invoke("resume run --detach --dependency afterok:run", code=1)
+    invoke("resume run --executor local")
+    assert not str(read_open_dependency(str(Path("run").absolute())))
+
+
+@pytest.mark.slow
+def test_a_run_waits_for_all_submissions_of_another_run(held, monkeypatch):
+    invoke(f"{RUN} --run-dir data,1 --detach")
+    data = str(Path("data,1").absolute())
+    first_ids = poll_run(data).job_ids
+    invoke(f"{RUN} --run-dir run --dependency afterok:{quote_run(data)} --detach")
+    assert list_queue()["gate"][1] == "afterany:" + ":".join(first_ids)
+
+    invoke("cancel data,1")
+    invoke("resume data,1 --detach")
+    with monkeypatch.context() as patch:
+        slurm(f"scancel {int(first_ids[-1]) + 1}")  # the gate of the waiting run
+        later_ids = poll_run(data).job_ids
+        patch.setenv("SLURM_JOB_NAME", "tokenmill-gate-00000000-c0")
+        invoke("drive run --controller gate")
+    assert not set(first_ids) & set(later_ids)
+    assert list_queue()["gate"][1] == "afterany:" + ":".join(later_ids)
+
+    invoke("cancel data,1")
+    assert "has stopped before it was complete" in play_gate("run", monkeypatch, code=1)
+    invoke("resume data,1 --executor local")
+    invoke("resume run --detach")
+    assert list(Path("run").glob("jobs/*/submissions/*"))
+
+
+def test_after_leaves_the_command_to_a_job_behind_the_run(held):
+    invoke(f"{RUN} --run-dir data --detach")
+    job_ids = poll_run(str(Path("data").absolute())).job_ids
+    command = f"{RUN} --run-dir run --after data --detach"
+    invoke(f"{command} --after {job_ids[0]}")
+    assert not Path("run").exists()
+    conditions = [f"afterok:{job_ids[0]}", *(f"afterany:{job_id}" for job_id in job_ids)]
+    assert list_queue()["after"][1] == ",".join(conditions)
+    later = Path("run.after.sbatch").read_text().partition("tokenmill.cli ")[2].strip()
+    assert later == f"{RUN} --run-dir run --detach --after={Path('data').absolute()}"
+
+    invoke("cancel data")
+    assert "has stopped before it was complete" in invoke(later, code=1)
+    invoke("resume data --executor local")
+    invoke(later)
+    assert list(Path("run").glob("jobs/*/submissions/*"))
+
+
+@pytest.mark.slow
+def test_a_run_starts_although_its_waiting_command_was_killed(fake_slurm):
+    parent = slurm("sbatch --parsable --hold --wrap 'touch parent'")
+    words = f"submit --site lab.yaml --run-dir run --dependency afterok:{parent} -- cp parent child"
+    with subprocess.Popen([sys.executable, "-m", "tokenmill.cli", *words.split()]) as process:
+        wait_for(lambda: "gate" in list_queue() or process.poll() is not None)
+        process.kill()
+    slurm(f"scontrol release {parent}")
+    wait_for(lambda: Path("child").exists() or not slurm("squeue --noheader"))
+    assert Path("child").exists()
