@@ -9,7 +9,6 @@ written, since an alert about the storage must not wait for the storage.
 """
 
 import contextlib
-import re
 import threading
 import time
 from collections import deque
@@ -20,6 +19,7 @@ from tokenmill.errors import TokenmillError
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.log import Identity, identity_of
 from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.files.locks import AdvisoryLock
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.retries import Backoff
 
@@ -40,7 +40,6 @@ _STALE_LOCK_SECONDS = 120.0
 _LOCK_WAIT_SECONDS = 12.0
 """Time that the last delivery of a driver waits for a lock, whose holder may be dead."""
 _LOCK_POLL_SECONDS = 0.2
-_LOCK = "lock-"
 
 
 class Outbox:
@@ -181,35 +180,16 @@ class Outbox:
     @contextlib.contextmanager
     def _locked(self, is_last: bool) -> Iterator[bool]:
         """Keep other processes from sending; yields False if one of them is sending."""
-        deadline = time.monotonic() + _LOCK_WAIT_SECONDS
-        locks: list[str] = []
-        try:
-            while not (locks := self._take_lock()) and is_last and time.monotonic() < deadline:
-                time.sleep(_LOCK_POLL_SECONDS)
-            may_send = bool(locks) or is_last
-        except (TokenmillError, OSError):
-            may_send = True
-        try:
-            yield may_send
-        finally:
-            with contextlib.suppress(TokenmillError, OSError):  # a lock that stays becomes stale
-                for url in locks:
-                    storage.remove(url)
-
-    def _take_lock(self) -> list[str]:
-        """Return the URLs of the new lock and of the stale ones; none if another process holds the lock."""
-        names = [name for name in storage.list_names(self._url) if re.fullmatch(rf"{_LOCK}\d+", name)]
-        numbers = sorted(int(name.removeprefix(_LOCK)) for name in names)
-        urls = [storage.join(self._url, f"{_LOCK}{number}") for number in numbers]
-        if urls and self._age_seconds(urls[-1]) < _STALE_LOCK_SECONDS:
-            return []
-        own = storage.join(self._url, f"{_LOCK}{max(numbers, default=-1) + 1}")
-        return (
-            [*urls, own] if storage.publish_once(own, storage.dump_json(time.time()), durable=False) else []
+        lock = AdvisoryLock(
+            folder_url=self._url,
+            run_url=self._run_url,
+            stale_seconds=_STALE_LOCK_SECONDS,
+            poll_seconds=_LOCK_POLL_SECONDS,
         )
-
-    def _age_seconds(self, url: str) -> float:
-        """Return the age of a lock; 0 if it was released a moment ago."""
-        if storage.is_local(url):
-            return storage.age_seconds(url, self._run_url) or 0.0
-        return time.time() - float(storage.read_json(url)) if storage.exists(url) else 0.0
+        with contextlib.ExitStack() as stack:
+            try:
+                has_lock = stack.enter_context(lock.hold(_LOCK_WAIT_SECONDS if is_last else 0.0))
+                may_send = has_lock or is_last
+            except (TokenmillError, OSError):
+                may_send = True
+            yield may_send
