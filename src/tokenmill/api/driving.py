@@ -78,6 +78,7 @@ from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.user_settings import with_user_secrets
+from tokenmill.executors.waiting.episodes import list_episodes
 from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
@@ -353,7 +354,8 @@ def leave_run(
         sentence = leave_gate(run_dir, executor, kept)
     elif job_id := hand_over(run_dir, controller, executor):
         sentence = Promise(f"the run continues to its end: its controller is SLURM job {job_id}")
-    if exceeds_limits and isinstance(sentence, Promise):
+    lacks_hours = any(episode.lacks_hours() for episode in list_episodes(run_dir))
+    if (exceeds_limits or lacks_hours) and isinstance(sentence, Promise):
         sentence = (
             "the run is queued, but the jobs that exceed a limit may never start. "
             f"Check with: tokenmill status {shlex.quote(run_dir)}"

@@ -64,15 +64,16 @@ def hand_over(run_url: str, kind: str, executor: Executor) -> str:
     controllers = ExecutorAdapter(executor).controllers
     assert controllers, "check_kind has refused others"
     job_id = controllers.hand_over(run_url, kind)
-    report_obstacles(run_url)
+    report_obstacles(run_url, ExecutorAdapter(executor).limit_policy)
     return job_id
 
 
 def leave_gate(run_url: str, executor: Executor, skipped: Collection[str] = ()) -> str:
     """Queue a gate behind a detached run, unless it has one; return what the user can expect."""
+    policy = ExecutorAdapter(executor).limit_policy
     if not nodes_can_submit(executor):
         run = shlex.quote(run_url)
-        report_obstacles(run_url, skipped)
+        report_obstacles(run_url, policy, skipped)
         return (
             "warning: the queued jobs run, but this run will NOT continue after a failure or its last time "
             "limit, since the site has nodes_can_submit: false. Only a running gang, such as a training job, "
@@ -81,7 +82,7 @@ def leave_gate(run_url: str, executor: Executor, skipped: Collection[str] = ()) 
         )
     if controllers := ExecutorAdapter(executor).controllers:
         outlook = controllers.leave_gate(run_url)
-        report_obstacles(run_url, skipped)
+        report_obstacles(run_url, policy, skipped)
         return outlook
     return (
         f"warning: this run will NOT continue after a failure, since the executor {executor.name} cannot "

@@ -10,9 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from tokenmill.backends.controllers import leave_gate
 from tokenmill.backends.slurm import controller
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.user_limits import QOS_COLUMNS
+from tokenmill.backends.slurm.commands import client
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.policy.controllers import explain_wait
 from tokenmill.backends.slurm.policy.maintenance import (
@@ -23,12 +25,14 @@ from tokenmill.backends.slurm.policy.maintenance import (
 )
 from tokenmill.backends.slurm.policy.requests import find_smallest_request
 from tokenmill.errors import QueueFullError, SubmissionError
+from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import find_seconds_left
-from tokenmill.run_folder.files.events import warn_once
-from tokenmill.run_folder.jobs.job import GangPart, Job, Resources, Sharding
+from tokenmill.run_folder.files.events import read_events, warn_once
+from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.reading import folders_of
 
 SITE = Site(name="s")
 PARTITION = "Nodes=n[1-8] TotalCPUs=32 MaxTime=1-00:00:00 State=UP"
@@ -165,6 +169,24 @@ def test_hours_that_are_used_up_are_one_warning(slurm):
     slurm.text["top"] = "GrpTRESMins=billing=600(601),gres/gpu=0(0)"
     [warning] = policy().admit([gang(), replace(gang(cpus=1), name="b")])
     assert warning.startswith("a and 1 more: account top has 0.0 of 10.0 hours of billing units left")
+
+
+@pytest.mark.parametrize(
+    ("enforce", "minutes", "is_blocked"),
+    [("limits,safe", "600(500)", True), ("limits", "600(500)", False), ("limits", "600(600)", True)],
+)
+def test_a_driver_that_leaves_reports_hours_for_which_slurm_will_hold_a_job(
+    slurm, tmp_path, monkeypatch, enforce, minutes, is_blocked
+):
+    slurm.text.update(enforce=enforce, top=f"GrpTRESMins=cpu={minutes}")
+    monkeypatch.setattr(client, "_run_sbatch", lambda *_: "Submitted batch job 7")
+    url = str(tmp_path / "run")
+    executor = SlurmExecutor(replace(SITE, nodes_can_submit=False))
+    run_recipe(Recipe(name="r", inputs={}, jobs=(gang(),)), url, executor, detach=True)
+    [token] = folders_of(url)["a"].launch_order()
+    slurm.text["squeue"] = f"tokenmill-a-{token}-c0|7|me|PENDING|cpu|None"  # SLURM has not examined it yet
+    leave_gate(url, executor)
+    assert [event.details["cause"] for event in read_events(url).values()] == ["hours"] * is_blocked
 
 
 @pytest.mark.parametrize(

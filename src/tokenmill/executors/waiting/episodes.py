@@ -15,7 +15,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, SubmissionError
-from tokenmill.executors.waiting.reasons import FULL_QUEUE, SUSPENSION, find_wait_cause
+from tokenmill.executors.waiting.reasons import FULL_QUEUE, MISSING_HOURS, SUSPENSION, find_wait_cause
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.storage.retries import Backoff
 
@@ -39,10 +39,15 @@ def refusal_pause_seconds(num_refusals: int, poll_seconds: float) -> float:
 
 def forget_refusals(run_url: str) -> None:
     """End the refusals of a run that a user continues, so that the next one is tried for the full time."""
-    for name in storage.list_names(storage.join(run_url, "alerts", "waits")):
-        episode = WaitEpisode(run_url, name.removesuffix(".json"))
+    for episode in list_episodes(run_url):
         if episode.read_refusal():
             episode.end()
+
+
+def list_episodes(run_url: str) -> list["WaitEpisode"]:
+    """Return the present waits of a run's jobs and controllers."""
+    names = storage.list_names(storage.join(run_url, "alerts", "waits"))
+    return [WaitEpisode(run_url, name.removesuffix(".json")) for name in names]
 
 
 def _shorten(error: SubmissionError) -> str:
@@ -75,6 +80,10 @@ class WaitEpisode:
         """Return whether the job was refused because the queue is full."""
         return self._is_on("refused", FULL_QUEUE.name)
 
+    def lacks_hours(self) -> bool:
+        """Return whether the job is queued, and cannot start until more hours are granted."""
+        return self._is_on("queued", MISSING_HOURS.name)
+
     def is_suspended(self) -> bool:
         """Return whether the job was suspended when its queue was last polled."""
         return self._read().get("cause") == SUSPENSION.name
@@ -100,6 +109,12 @@ class WaitEpisode:
         if (seconds := self._seconds()) >= long_wait_seconds:
             text = f"SLURM has kept {self._subject} waiting for {seconds / 3600:.1f} h ({reason})."
             self._begin("queued", name, reason, f"{text} {_LONG_WAIT_ADVICE}")
+
+    def note_missing_hours(self, grant: str) -> None:
+        """Note that a grant of hours does not cover a queued job, before SLURM gives that as its reason."""
+        if not self.lacks_hours():
+            text = f"SLURM will keep {self._subject} waiting, since {grant}. {MISSING_HOURS.advice}"
+            self._begin("queued", MISSING_HOURS.name, grant, text)
 
     def note_obstacle(self, reason: str) -> None:
         """Note an obstacle that an executor reports, whose reason need not be one of SLURM's."""

@@ -46,18 +46,19 @@ REQUEUE_HOLD = WaitCause(
     r"JobHoldMaxRequeue|requeued.(in.)?held",
     "SLURM holds it after a requeue. A driver submits it again; if none runs, use `tokenmill resume`.",
 )
+MISSING_HOURS = WaitCause(
+    "hours",
+    r"(QOS|Assoc)Grp(\w*(?<!Run)Minutes|Wall)|QOSUsageThreshold|QOS usage threshold",
+    "The hours that are left to the account or QOS do not cover it. Ask the administrators for more; "
+    "a shorter time limit may still fit.",
+    passes=True,
+)
 _CAUSES = (
     SUSPENSION,
     FULL_QUEUE,
     OVER_LIMIT,
     REQUEUE_HOLD,
-    WaitCause(
-        "hours",
-        r"(QOS|Assoc)Grp(\w*(?<!Run)Minutes|Wall)|QOSUsageThreshold|QOS usage threshold",
-        "The hours that are left to the account or QOS do not cover it. Ask the administrators for more; "
-        "a shorter time limit may still fit.",
-        passes=True,
-    ),
+    MISSING_HOURS,
     WaitCause(
         "partition",
         r"Partition(Down|Inactive)|partition not available \(inactive or drain\)",

@@ -7,8 +7,10 @@ from collections.abc import Collection
 
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
 from tokenmill.base.child_python import python_command
+from tokenmill.executors.capabilities import LimitPolicy
+from tokenmill.executors.launch import launches_of
 from tokenmill.executors.waiting.episodes import WaitEpisode
-from tokenmill.executors.waiting.reasons import find_wait_reason
+from tokenmill.executors.waiting.reasons import find_wait_cause, find_wait_reason
 from tokenmill.executors.waiting.submissions import list_open_submissions
 from tokenmill.run_folder.files.events import count_events
 from tokenmill.run_folder.reading import driver_of, folders_of
@@ -18,15 +20,22 @@ __all__: list[str] = []
 _SEND_SECONDS = 20.0
 
 
-def check_queue(run_url: str, long_wait_seconds: float, skipped: Collection[str] = ()) -> None:
-    """Record why the jobs and controllers of a run wait, unless it has a driver to do so."""
+def check_queue(
+    run_url: str, long_wait_seconds: float, skipped: Collection[str] = (), policy: LimitPolicy | None = None
+) -> None:
+    """Record why the jobs and controllers of a run wait, unless it has a driver to do so.
+
+    SLURM names no reason for a job that was submitted a moment ago, or that waits for its parents. With a
+    ``policy``, such a job is compared with the hours that are left.
+    """
     if driver_of(run_url) is not None:
         return
     queue = SlurmQueue().view_queue(lambda: list_open_submissions(run_url, skipped))
     if not queue.submissions:
         return
     tokens: dict[str, list[str]] = {}
-    for name, folder in folders_of(run_url).items():
+    folders = folders_of(run_url)
+    for name, folder in folders.items():
         if name in skipped:
             continue
         newest = folder.launch_order()[-1:]
@@ -39,16 +48,23 @@ def check_queue(run_url: str, long_wait_seconds: float, skipped: Collection[str]
         jobs = [job for token in own for job in queue.jobs(token) or ()]
         if not jobs or episode.read_refusal():  # only a submission ends a refusal
             continue
-        if reason := find_wait_reason(jobs):
+        reason = find_wait_reason(jobs)
+        is_pending = all(job.state == "PENDING" for job in jobs)
+        grant = ""
+        if policy and name and is_pending and not find_wait_cause(reason):
+            grant = policy.find_missing_hours(launches_of(folders[name])[-1])
+        if grant:
+            episode.note_missing_hours(grant)
+        elif reason:
             episode.note_wait(reason, long_wait_seconds)
         else:
             episode.end()
 
 
-def report_obstacles(run_url: str, skipped: Collection[str] = ()) -> None:
+def report_obstacles(run_url: str, policy: LimitPolicy | None, skipped: Collection[str] = ()) -> None:
     """Send alerts for the obstacles that a driver leaves behind; the next driver may wait behind them."""
     num_before = count_events(run_url)["obstacle"]
-    check_queue(run_url, math.inf, skipped)
+    check_queue(run_url, math.inf, skipped, policy)
     if count_events(run_url)["obstacle"] > num_before:
         send_alerts(run_url)
 

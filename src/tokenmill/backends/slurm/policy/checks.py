@@ -1,5 +1,6 @@
 """Finds the jobs that ask for more than their QOS, association or partition allows, before the queue."""
 
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -102,6 +103,17 @@ def describe_shortfalls(parts: Sequence[TresRequest]) -> list[str]:
         for limit, amount in amounts.items()
         if 0 < limit.left < amount
     ]
+
+
+def describe_missing_hours(parts: Sequence[TresRequest], cluster: ClusterFacts) -> str:
+    """Name the grant of hours for which SLURM will keep a job pending; empty if the job may start."""
+    # Without "safe", SLURM starts a job while any hours are left, and ends the job when they run out.
+    needs_whole_limit = re.search("safe|all", cluster.config.get("AccountingStorageEnforce", ""))
+    for excess in _list_excesses(parts):
+        limit = excess.limit
+        if limit.kind == "budget" and excess.request.is_certain and (needs_whole_limit or limit.left <= 0):
+            return describe_limit(limit)
+    return ""
 
 
 def can_ever_start(parts: Sequence[TresRequest]) -> bool:

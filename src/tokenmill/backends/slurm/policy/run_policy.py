@@ -22,6 +22,7 @@ from tokenmill.backends.slurm.policy.access import find_access_problems
 from tokenmill.backends.slurm.policy.checks import (
     LimitProblem,
     describe_limit,
+    describe_missing_hours,
     describe_shortfalls,
     find_problems,
 )
@@ -178,6 +179,15 @@ class RunPolicy:
                 parts = read_requests(script, job.resources, self._site, self._facts())
                 by_cluster.setdefault(name, []).extend(replace(each, minutes=seconds / 60) for each in parts)
         return [line for parts in by_cluster.values() for line in describe_shortfalls(parts)]
+
+    def find_missing_hours(self, launch: Launch) -> str:
+        """As ``LimitPolicy.find_missing_hours``."""
+        path = storage.local_path(storage.join(launch.url, "chunk0.sbatch"))
+        with on_cluster(find_route(launch, self._site)), contextlib.suppress(SubmissionError, OSError):
+            facts = self._facts()
+            parts = read_requests(path.read_text(encoding="utf-8"), launch.asked, self._site, facts)
+            return describe_missing_hours(parts, facts)
+        return ""
 
     def _controller(self, facts: ClusterFacts) -> TresRequest:
         return read_requests(self._controller_header(), None, self._site, facts)[0]
