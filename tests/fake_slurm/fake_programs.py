@@ -181,7 +181,13 @@ def _squeue_fields(queue: Queue, group: list[Entry]) -> dict[str, str]:
 
 def _unfulfilled(entry: Entry, job: Submission) -> str:
     waits = job.dependency and entry.state == "PENDING"
-    return ",".join(f"{clause}(unfulfilled)" for clause in job.dependency.split(",")) if waits else "(null)"
+    if not waits:
+        return "(null)"
+    terms = []
+    for clause in job.dependency.split(","):
+        kind, *job_ids = clause.split(":")
+        terms += [f"{kind}:{job_id}" for job_id in job_ids] or [kind]
+    return ",".join(f"{term}(unfulfilled)" for term in terms)
 
 
 def _ranges(numbers: Sequence[int]) -> str:
@@ -322,7 +328,7 @@ def _cancel(entry: Entry) -> None:
 
 
 def scontrol(words: Sequence[str]) -> None:
-    """Show the configuration, a job or host names; hold, release and requeue jobs."""
+    """Show the configuration, a job or host names; hold, release and requeue jobs; change dependencies."""
     options = parse("scontrol", words, stop_at_word=False)
     command, *rest = options.words or ["help"]
     actions: dict[str, Callable[[Queue, Entry], None]] = {
@@ -334,6 +340,8 @@ def scontrol(words: Sequence[str]) -> None:
         print("Slurmctld(primary) at fake is UP")
     elif command == "show" and rest:
         _show(rest[0], rest[1:], one_line=bool(options["oneliner"]))
+    elif command == "update" and [word.partition("=")[0] for word in rest] == ["JobId", "Dependency"]:
+        _update_dependency(*(word.partition("=")[2] for word in rest))
     elif command in actions and rest:
         with opened() as queue:
             for entry in _known(queue, ",".join(rest)):
@@ -341,6 +349,14 @@ def scontrol(words: Sequence[str]) -> None:
             ensure_running(queue)
     else:
         raise FakeError(f"the fake scontrol does not know '{' '.join(options.words)}'")
+
+
+def _update_dependency(job_ids: str, dependency: str) -> None:
+    check_dependency(dependency)
+    with opened() as queue:
+        for entry in _known(queue, job_ids):
+            queue.of(entry).dependency = dependency
+        ensure_running(queue)
 
 
 def _known(queue: Queue, text: str) -> list[Entry]:

@@ -78,6 +78,11 @@ class ExecutorAdapter:
         return self.executor if isinstance(self.executor, capabilities.RunsControllers) else None
 
     @property
+    def launch_ender(self) -> capabilities.EndsLaunches | None:
+        """The executor, if it can cancel surplus tasks without cancelling the jobs behind them."""
+        return self.executor if isinstance(self.executor, capabilities.EndsLaunches) else None
+
+    @property
     def queue_access(self) -> capabilities.ReachesQueue | None:
         """The executor, if it finds the submissions of any driver."""
         return self.executor if isinstance(self.executor, capabilities.ReachesQueue) else None

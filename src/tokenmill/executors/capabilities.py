@@ -156,6 +156,9 @@ class LimitPolicy(Protocol):
             uses: each job, its script, and the expected seconds of all its allocations together.
         """
 
+    def find_missing_hours(self, launch: Launch) -> str:
+        """Name the grant of hours that does not cover a pending launch; empty if the launch may start."""
+
     def check_controller(self, kind: str) -> None:
         """Raise ``SubmissionError`` if no controller can work; only warn of the gate behind a "process"."""
 
@@ -231,6 +234,18 @@ class SpansClusters(Protocol):
 
     def can_queue_behind(self, job: Job, parent: Launch) -> bool:
         """Return whether a job can be queued before this launch of its parent has ended."""
+
+
+@runtime_checkable
+class EndsLaunches(Protocol):
+    """An executor that can take the surplus tasks of a job out of its queue, and keep the job's children."""
+
+    def end_launch(self, launch: Launch) -> None:
+        """Let the children of a complete job start, and then cancel the launch's pending tasks.
+
+        Raises:
+            SubmissionError: the children still depend on the launch, so its tasks stay.
+        """
 
 
 @runtime_checkable

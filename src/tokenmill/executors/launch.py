@@ -46,8 +46,8 @@ START_NOTE = "allocation.out"
 """The launch's shared allocation has started."""
 STOPPED_MARK = "stopped"
 """The launch exits with code 0 although work is left, so no dependent job may be queued behind it."""
-PREEMPTIBLE_MARK = "preemptible"
-"""The scheduler may report a task of this array as preempted even after all the work is done."""
+SURPLUS_MARK = "may_have_surplus"
+"""Tasks of this array may be left when its job is over. The task that deletes the mark ends the launch."""
 
 
 @dataclass(frozen=True, kw_only=True)

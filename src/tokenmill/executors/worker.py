@@ -11,6 +11,7 @@ rank of which launch this is. ``stop`` knows whether a signal or the time limit 
 
 import argparse
 import contextlib
+import shutil
 import signal
 import socket
 import subprocess
@@ -30,7 +31,8 @@ from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.packages import check_packages
 from tokenmill.executors.gang_rank import work_gang
 from tokenmill.executors.gangs.ending import holds_nccl, leave_nccl, report_exit
-from tokenmill.executors.launch import PREEMPTIBLE_MARK, is_queued
+from tokenmill.executors.launch import SURPLUS_MARK, is_queued
+from tokenmill.executors.leasing import list_unfinished
 from tokenmill.executors.stop import Stop, find_seconds_left
 from tokenmill.executors.task_process import (
     collect_less_often,
@@ -39,6 +41,7 @@ from tokenmill.executors.task_process import (
     log_to_stdout,
 )
 from tokenmill.native.folders import use_node_caches
+from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.versions import check_code, read_driver_version
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
@@ -217,27 +220,36 @@ def _work_with_peers(folder: JobFolder, place: TaskPosition, stop: Stop) -> int:
 
 def finish_array(folder: JobFolder, launch: str, stop: Stop) -> int:
     """Publish the manifest if every shard is done, and return the exit code of a task or a pool."""
-    is_complete = folder.finish(launch)
-    if is_complete:
-        _unblock_dependent_jobs(folder, launch)
+    if finish_if_complete(folder, launch):
         return EXIT_DONE
     if folder.quarantined():  # shards that have used up their retries
+        if not list_unfinished(folder):  # the pending tasks would only delay the report of the failure
+            _end_surplus(folder, launch)
         return EXIT_FAILED
     # Shards are left. Unless this task was stopped or ran out of time, it has done its share.
     return EXIT_STOPPED if stop.is_due() else EXIT_DONE
 
 
-def _unblock_dependent_jobs(folder: JobFolder, launch: str) -> None:
-    """Let the SLURM jobs that wait for this complete array start, however its tasks end.
+def finish_if_complete(folder: JobFolder, launch: str) -> bool:
+    """If every shard is done, publish the manifest and let the next jobs start. Return whether that is so."""
+    is_complete = folder.finish(launch)
+    # Another task may still be merging the manifest. That task then arrives here too.
+    if is_complete and has_manifest(folder.url):
+        _end_surplus(folder, launch)
+    return is_complete
 
-    Otherwise SLURM would cancel those jobs if it counted one of the tasks as preempted.
-    """
-    if launch not in variable("SLURM_JOB_NAME"):  # the launch has no SLURM job of its own
+
+def _end_surplus(folder: JobFolder, launch: str) -> None:
+    """Have the SLURM back end release the dependents of this array, and cancel its pending tasks."""
+    has_own_slurm_job = launch in variable("SLURM_JOB_NAME")
+    if not has_own_slurm_job or shutil.which("squeue") is None:  # a container may lack SLURM's programs
         return
-    # Only the task that deletes the marker file continues. A launch that cannot be preempted has no marker.
-    with contextlib.suppress(OSError):
-        storage.local_path(folder.at("submissions", launch, PREEMPTIBLE_MARK)).unlink()
-        subprocess.run(python_command("-m", "tokenmill.backends.slurm.cluster.dependents"), check=False)
+    with contextlib.suppress(OSError):  # only the task that deletes the mark continues
+        mark = storage.local_path(folder.at("submissions", launch, SURPLUS_MARK))
+        mark.unlink()
+        command = python_command("-m", "tokenmill.backends.slurm.cluster.surplus", folder.url, launch)
+        if subprocess.run(command, check=False).returncode:
+            mark.touch()  # the next task that ends tries again
 
 
 def check_version(folder: JobFolder) -> None:

@@ -123,6 +123,8 @@ class SimulatedLaunch:
     """Tasks that have not ended."""
     failed: bool = False
     """Whether a task has failed."""
+    is_released: bool = False
+    """Whether its job is complete, so that its children no longer depend on its tasks."""
     tasks: set[SimulatedTask] = field(default_factory=set)
     """Tasks that run."""
     num_hands: int = 0
@@ -175,11 +177,14 @@ class Cluster:
             self.events.after(wait, functools.partial(self._may_start, crew, first, first + count))
 
     def _may_start(self, crew: SimulatedLaunch, first: int, end: int) -> None:
+        parents = [parent for parent in crew.after if not parent.is_released]
         if crew.token not in self.crews:  # cancelled meanwhile
             self.num_queued -= end - first
-        elif any(parent.live for parent in crew.after):
+        elif crew.is_released:
+            self._drop(crew, end - first)
+        elif any(parent.live for parent in parents):
             crew.waiting.append((first, end))
-        elif any(parent.failed for parent in crew.after):
+        elif any(parent.failed for parent in parents):
             self._drop(crew, end - first)  # kill-on-invalid-dep
         else:
             self._queue.append((crew, first, end, self.events.now))
@@ -340,7 +345,7 @@ class Cluster:
         return sum(map(self._charge, running), self._charged)
 
     def _check_children(self, crew: SimulatedLaunch) -> None:
-        if crew.live:
+        if crew.live and not crew.is_released:
             return
         for child in list(self.crews.values()):
             if crew in child.after and child.waiting:
@@ -348,15 +353,29 @@ class Cluster:
                 for first, end in ranges:
                     self._may_start(child, first, end)
 
+    def release(self, token: str) -> None:
+        """Let the children of a launch start, and take its pending tasks out of the queue."""
+        crew = self.crews.get(token)
+        if crew is None:
+            return
+        crew.is_released = True
+        crew.left -= self._remove_queued(crew)
+        self._check_children(crew)
+
+    def _remove_queued(self, crew: SimulatedLaunch) -> int:
+        """Remove the tasks of a launch that wait for a free slot, and return their number."""
+        num_tasks = sum(end - first for owner, first, end, _ in self._queue if owner is crew)
+        self._queue = deque(item for item in self._queue if item[0] is not crew)
+        self.num_queued -= num_tasks
+        return num_tasks
+
     def cancel(self, tokens: Iterable[str]) -> None:
         """End all tasks of launches, and take them out of the queue."""
         for token in tokens:
             crew = self.crews.pop(token, None)
             if crew is None:
                 continue
-            queued = [item for item in self._queue if item[0] is crew]
-            self._queue = deque(item for item in self._queue if item[0] is not crew)
-            self.num_queued -= sum(end - first for _, first, end, _ in queued)
+            self._remove_queued(crew)
             self.num_queued -= sum(end - first for first, end in crew.waiting)
             for task in list(crew.tasks):
                 self.die(task, "cancelled")

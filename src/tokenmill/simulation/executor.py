@@ -124,6 +124,10 @@ class SimulatedExecutor:
         crew = self.cluster.crews.get(launch.token)
         return {f"{launch.token}_{task}": kind for task, kind in crew.ends.items()} if crew else {}
 
+    def end_launch(self, launch: Launch) -> None:
+        """Let the children of a complete job start, and take its pending tasks out of the queue."""
+        self.cluster.release(launch.token)
+
     def nudge(self, launches: Sequence[Launch]) -> None:
         """Do nothing: tasks poll by themselves."""
 

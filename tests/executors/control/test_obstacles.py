@@ -19,7 +19,7 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.postmortem import classify_losses
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.executors.launch import PREEMPTIBLE_MARK, STOPPED_MARK, launches_of
+from tokenmill.executors.launch import STOPPED_MARK, SURPLUS_MARK, launches_of
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting import episodes, losses
 from tokenmill.run_folder.evidence.failures import bad_hosts
@@ -419,16 +419,10 @@ def test_no_child_is_queued_behind_a_gang_that_has_stopped(lab):
 
 
 @pytest.mark.parametrize("mode", ["OFF", "REQUEUE"])
-def test_arrays_are_marked_where_jobs_are_preempted(lab, mode):
+def test_a_single_task_releases_its_children_only_where_jobs_are_preempted(lab, mode):
     lab.answers = {"show partition": f"PartitionName=cpu Default=YES MaxTime=UNLIMITED PreemptMode={mode}"}
     lab.poll(1)
-    assert Path(lab.launch.url, PREEMPTIBLE_MARK).exists() == (mode != "OFF")
-
-
-def test_a_complete_array_releases_its_children_but_not_from_other_parents(lab):
-    lab.answers = {"%E": "8|afterok:7_*(unfulfilled),afterok:70(unfulfilled)|tokenmill-b\n9|afterok:7_*|mine"}
-    dependents.release_dependents("7")
-    assert lab.commands[1:] == [["scontrol", "update", "JobId=8", "Dependency=afterany:7,afterok:70"]]
+    assert Path(lab.launch.url, SURPLUS_MARK).exists() == (mode != "OFF")
 
 
 def test_a_refused_sampler_behind_its_parent_gets_a_delayed_gate(lab, tmp_path):

@@ -232,7 +232,7 @@ class PoolAgent:
                 pause = min(pause, watch.observer.find_next_expiry() + MIN_PAUSE_SECONDS)
             self._poll_at = time.monotonic() + pause
             if not watch.num_awaited:  # a second attempt may still hold a worker here
-                self._state.is_complete.value |= self._folder.finish(self._first.launch)
+                self._state.is_complete.value |= worker.finish_if_complete(self._folder, self._first.launch)
         is_busy |= self._employ(idle)
         has_waited = now - self._last_busy > _IDLE_SHARE * (self._last_busy - self._started)
         if not is_busy and (not self._is_watching or (has_waited and self._leaves_when_idle)):

@@ -7,7 +7,9 @@ SLURM's answers are hints. Launches are found by the token in the job's name, ne
 restarted controller may forget jobs and reuse their ids.
 """
 
+import contextlib
 import logging
+import re
 import shutil
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -17,8 +19,7 @@ from functools import cached_property
 
 from tokenmill import storage
 from tokenmill.backends.slurm import controller, queries
-from tokenmill.backends.slurm.cluster import limits
-from tokenmill.backends.slurm.cluster.dependents import mark_preemptible
+from tokenmill.backends.slurm.cluster import limits, surplus
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.nodes import find_offers
 from tokenmill.backends.slurm.cluster.quotes import quote_script, record_quotes
@@ -30,7 +31,7 @@ from tokenmill.backends.slurm.cluster.shape import (
 )
 from tokenmill.backends.slurm.commands.client import MAX_JOB_COUNT, cancel_jobs, check_programs, submit
 from tokenmill.backends.slurm.commands.clusters import current_cluster, on_cluster
-from tokenmill.backends.slurm.commands.history import was_started
+from tokenmill.backends.slurm.commands.history import read_job_ids, was_started
 from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
 from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.backends.slurm.commands.queued import controller_nodes, nodes_of_partitions, update_exclusions
@@ -60,7 +61,7 @@ from tokenmill.executors.activity import unseen_launches
 from tokenmill.executors.capabilities import AwaitsDependency
 from tokenmill.executors.control.outage import SchedulerOutage
 from tokenmill.executors.demands import GroupSubmitter
-from tokenmill.executors.launch import Launch, Obstacle, record_intent
+from tokenmill.executors.launch import SURPLUS_MARK, Launch, Obstacle, record_intent
 from tokenmill.executors.launch_code import LaunchCode
 from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
@@ -68,6 +69,7 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.submissions import QueueAnswer, controllers_of, submission_of
 from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -354,12 +356,38 @@ class SlurmExecutor(SlurmQueue):
         self._cluster.require_answers()
         if packing is None and launch.folder.job.layout == "array":  # it may have been sized for pools
             launch = replace(launch, num_tasks=self.num_tasks(launch.num_tasks))
-        chunks, job_id = chunks_of(launch, self.max_array_size, packing), ""
         self.code.record(launch)
         details = {"route": current_cluster(), **({"packing": asdict(packing)} if packing else {})}
         record_intent(self._fitted(launch), SlurmExecutor.name, self.cluster_name, details)
-        mark_preemptible(launch, self.site, self._cluster)
+        if launch.folder.job.layout == "array" and self._may_have_surplus(launch):
+            storage.write_atomic(storage.join(launch.url, SURPLUS_MARK), b"", durable=False)
+        self._submit_chunks(launch, chunks_of(launch, self.max_array_size, packing))
+        if has_manifest(launch.folder.url):
+            # The task that has completed the job could not see the chunk that was being submitted.
+            with contextlib.suppress(SubmissionError):  # the next tick of a driver reports it
+                self.end_launch(launch)
+
+    def _may_have_surplus(self, launch: Launch) -> bool:
+        """Return whether the children of a launch could be delayed or lost although its job is complete.
+
+        Even a single task can lose them: since SLURM 24.05, a task that ends within its grace time counts
+        as preempted, whatever its exit code.
+        """
+        job = launch.folder.job
+        if job.layout == "gang":
+            return job.resources.segments > 1
+        if launch.num_tasks > 1:
+            return True
+        names = find_partitions(launch.asked, self.site, self._cluster).split(",")
+        modes = [self._cluster.partitions.get(name, {}).get("PreemptMode", "") for name in names]
+        return any(re.search("CANCEL|REQUEUE", mode) for mode in modes)
+
+    def _submit_chunks(self, launch: Launch, chunks: Sequence[LaunchChunk]) -> None:
+        """Submit the chunks in order, until the queue is full or the first tasks have completed the job."""
+        job_id = ""
         for chunk in chunks:
+            if job_id and has_manifest(launch.folder.url):
+                return
             try:
                 job_id = self._submit(launch, chunk, job_id if chunk.segment else "")
             except SubmissionError as error:
@@ -390,14 +418,15 @@ class SlurmExecutor(SlurmQueue):
         """Submit a chunk, halved until the queue takes it, and record its id."""
         job, name = launch.folder.job, job_name(launch, chunk)
         path = str(storage.local_path(storage.join(launch.url, f"chunk{chunk.number}.sbatch")))
-        script = self.script(launch, chunk, previous)
-        storage.write_atomic(path, script.encode())
-        if chunk.number == 0:  # the jobs of all chunks are of one size
-            record_quotes(launch.url, self.quote(script, launch.asked))
-            self.limit_policy.shortener.record(script, launch)
         try:
-            self.limit_policy.keep_slots(script, launch, chunk)
-            job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
+            with surplus.lock_parents(launch):  # a parent that the script names must not be cancelled yet
+                script = self.script(launch, chunk, previous)
+                storage.write_atomic(path, script.encode())
+                if chunk.number == 0:  # the jobs of all chunks are of one size
+                    record_quotes(launch.url, self.quote(script, launch.asked))
+                    self.limit_policy.shortener.record(script, launch)
+                self.limit_policy.keep_slots(script, launch, chunk)
+                job_id = submit(name, path, job.name, SchedulerOutage(launch.folder.run_url).note_silence)
         except QueueFullError as error:
             warn_once(f"job {job.name} gets fewer tasks, or waits for room in the queue: {error.got}")
             if job.layout == "gang" or chunk.num_tasks == 1 or self.limit_policy.can_defer(launch):
@@ -418,12 +447,14 @@ class SlurmExecutor(SlurmQueue):
 
     def awaited_ids(self, launch: Launch) -> list[str]:
         """Ids of the chunks that must succeed before a child may start; of a gang's segments the last."""
+        if has_manifest(launch.folder.url):  # afterok would take its cancelled surplus tasks for a failure
+            return []
         ids = self.job_ids(launch)
         return ids[-1:] if launch.folder.job.layout == "gang" else ids
 
     def job_ids(self, launch: Launch) -> list[str]:
         """Ids of the chunks of a launch, as far as they were submitted."""
-        return queries.read_job_ids(launch)
+        return read_job_ids(launch)
 
     def live(self, launches: Sequence[Launch]) -> set[str] | None:
         """Launches that ``squeue`` still knows; None while it does not answer."""
@@ -451,8 +482,14 @@ class SlurmExecutor(SlurmQueue):
         """Failures of the tasks of a launch, by sacct if it answers, and by a gang's logs."""
         return queries.query_ends(launch)
 
+    @on_its_cluster
+    def end_launch(self, launch: Launch) -> None:
+        """As ``EndsLaunches.end_launch``."""
+        if self._may_have_surplus(launch):
+            surplus.end_launch(launch, self.last_queue.submissions.values())
+
     def nudge(self, launches: Sequence[Launch]) -> None:
-        """Do nothing: tasks poll by themselves, and killing them would fail dependent jobs."""
+        """Do nothing: running tasks poll by themselves."""
 
     def cancel(self, launches: Sequence[Launch]) -> None:
         """Cancel by name: it holds the token, so no other job can be hit."""

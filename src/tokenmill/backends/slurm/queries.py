@@ -1,6 +1,5 @@
 """Questions to ``squeue`` and ``sacct`` about the jobs of a launch."""
 
-import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
@@ -8,7 +7,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.headers import read_token
-from tokenmill.backends.slurm.commands.history import read_request
+from tokenmill.backends.slurm.commands.history import read_job_ids, read_request
 from tokenmill.backends.slurm.commands.queue_view import jobs_command, query_queues
 from tokenmill.backends.slurm.commands.states import ends_of, ran_out_of_memory
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
@@ -18,13 +17,6 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.waiting.submissions import submission_of
 
 __all__: list[str] = []
-
-
-def read_job_ids(launch: Launch) -> list[str]:
-    """Return the ids of the chunks of a launch, as far as they were submitted."""
-    names = [name for name in storage.list_names(launch.url) if name.startswith("receipt")]
-    names.sort(key=lambda name: int(re.sub(r"\D", "", name)))
-    return [storage.read_json(storage.join(launch.url, name))["job_id"] for name in names]
 
 
 def query_failed_hosts(launch: Launch, chunks: Sequence[LaunchChunk]) -> list[str]:

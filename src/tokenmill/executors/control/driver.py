@@ -236,7 +236,7 @@ class Driver:
         # A shared allocation is never cancelled for one job, since the other jobs need it.
         unshared = [launch for launch in launches if not launch.allocation]
 
-        # 1. The job is complete. Tasks that still run can only be duplicating work.
+        # 1. The job is complete. Its children may start, and the tasks that are left have nothing to do.
         self._update_completion(name)
         if name in self._complete:
             self._watch.stop_surplus(progress, unshared)

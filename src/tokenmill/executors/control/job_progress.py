@@ -28,7 +28,10 @@ class JobProgress:
     """Launches that met an outage of the run folder."""
     idle_nodes: list[str] = field(default_factory=list)
     """Nodes on which the last launches ended without an attempt, once the job is given up."""
+    released: set[str] = field(default_factory=set)
+    """Launches of the complete job for which no other job waits any more."""
     complete_since: float = 0.0
+    """Time from which the tasks of the complete job have had the chance to exit."""
     not_before: float = 0.0
     """No launch before this moment, by this driver's monotonic clock."""
     lost: bool = False

@@ -18,6 +18,7 @@ from tokenmill.executors.control.postmortem import (
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.waiting.losses import report_loss
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.leases import LaunchMonitor
@@ -80,15 +81,39 @@ class LaunchWatch:
             if self._chooser.avoid(launches, excluded, cleared):
                 self._excluded = excluded
 
-    def stop_surplus(self, progress: JobProgress, running: Sequence[Launch]) -> None:
+    def stop_surplus(self, progress: JobProgress, launches: Sequence[Launch]) -> None:
         """Stop the tasks of a complete job, which can only be duplicating work."""
-        if not running:
+        if not launches:
+            return
+        unreleased = [launch for launch in launches if not self._release(progress, launch)]
+        if unreleased and self._adapter.pending(unreleased):
+            # Cancelling these tasks would cancel the job's children too. So the tasks get their turn.
+            progress.complete_since = 0.0
             return
         progress.complete_since = progress.complete_since or self._clock()
-        self._executor.nudge(running)
-        lease_seconds = running[0].asked.lease_seconds
+        self._executor.nudge(launches)
+        lease_seconds = launches[0].asked.lease_seconds
         if self._clock() > progress.complete_since + lease_seconds:  # they are unresponsive
-            self.cancel(running)
+            self.cancel(launches)
+
+    def _release(self, progress: JobProgress, launch: Launch) -> bool:
+        """Release the children of a complete job's launch once, and cancel its pending tasks.
+
+        Returns:
+            False if the children still wait for the launch's tasks.
+        """
+        ender = self._adapter.launch_ender
+        if ender is None or launch.token in progress.released:
+            return True
+        try:
+            ender.end_launch(launch)
+        except SubmissionError as error:
+            if error.tag != "no_answer":  # the next tick tries again, and reports a longer outage
+                name = launch.folder.job.name
+                warn_once(f"job {name} is complete, but its pending tasks stay: {error.what}: {error.got}")
+            return False
+        progress.released.add(launch.token)
+        return True
 
     def check_heartbeats(self, progress: JobProgress, launch: Launch) -> bool:
         """Cancel a launch whose heartbeats have expired with no task pending; return whether it lives."""

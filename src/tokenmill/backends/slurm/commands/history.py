@@ -1,4 +1,6 @@
-"""Whether SLURM has agreed to a request before; if it objects now, the cluster has changed.
+"""What SLURM has agreed to before: the ids of submitted jobs, and the requests that it has taken.
+
+If SLURM objects to such a request now, the cluster has changed.
 
 The evidence is in the folders of a job's launches, or of a run's controllers: scripts, receipts and logs.
 """
@@ -6,7 +8,9 @@ The evidence is in the folders of a job's launches, or of a run's controllers: s
 import re
 from pathlib import Path
 
+from tokenmill import storage
 from tokenmill.backends.slurm.commands.headers import parse_headers
+from tokenmill.executors.launch import Launch
 
 __all__: list[str] = []
 
@@ -61,3 +65,10 @@ def _is_within(flag: tuple[str, str], earlier: tuple[str, str]) -> bool:
     if amount and granted and flag[0] == earlier[0] and flag[0].startswith(_SIZES):
         return int(amount[1]) <= int(granted[1])
     return flag == earlier
+
+
+def read_job_ids(launch: Launch) -> list[str]:
+    """Return the ids of the chunks of a launch, as far as they were submitted."""
+    names = [name for name in storage.list_names(launch.url) if name.startswith("receipt")]
+    names.sort(key=lambda name: int(re.sub(r"\D", "", name)))
+    return [storage.read_json(storage.join(launch.url, name))["job_id"] for name in names]

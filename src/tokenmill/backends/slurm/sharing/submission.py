@@ -9,6 +9,7 @@ from tokenmill import storage
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts, allowed_seconds, fitted
 from tokenmill.backends.slurm.cluster.quotes import record_quotes
 from tokenmill.backends.slurm.cluster.shape import choose_tasks_per_node
+from tokenmill.backends.slurm.cluster.surplus import lock_parents
 from tokenmill.backends.slurm.commands.client import submit
 from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.commands.routing import find_route
@@ -229,6 +230,11 @@ class SlurmGroups:
 
     def submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
         """As ``GroupSubmitter.submit``; raises SubmissionError for a refusal that may pass."""
+        first = next(launch for name in group.jobs if (launch := jobs[name].launch))
+        with lock_parents(first):  # a parent that the script names must not be cancelled yet
+            return self._submit(group, jobs)
+
+    def _submit(self, group: JobGroup, jobs: Mapping[str, OpenJob]) -> list[Launch]:
         request, script = self._build(group, jobs)
         first = request.launches[0]
         route = find_route(first.asked, self._executor.site)

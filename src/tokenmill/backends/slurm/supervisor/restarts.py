@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from tokenmill import storage
 from tokenmill.backends.slurm.cluster.dependents import withdraw_dependents
+from tokenmill.backends.slurm.cluster.surplus import end_own_launch
 from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.queued import update_exclusions
 from tokenmill.backends.slurm.commands.states import reports_out_of_memory
@@ -127,7 +128,15 @@ class _Supervisor:
         finally:
             self._watch.finish()
             self._host_watch.close()
+        if code == worker.EXIT_DONE:
+            self._end_later_segments()
         return worker.EXIT_DONE if self._has_saved and self._may_end_well() else code
+
+    def _end_later_segments(self) -> None:
+        """If the job is complete, let its children start without the turn of each segment that is left."""
+        with contextlib.suppress(OSError, TokenmillError):  # a segment that stays finds nothing to do
+            if self._later_segments() and self._folder.publish_manifest():
+                end_own_launch(self._folder, self._options.launch)
 
     def _may_end_well(self) -> bool:
         """Prepare for exit code 0 after an orderly stop, which would else be FAILED; False if that fails."""
