@@ -41,7 +41,7 @@ __all__.remove("map")  # `import *` must not replace the builtin
 __all__.remove("submitit")  # nor what a program has imported from submitit
 __all__.remove("AutoExecutor")
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 sys.meta_path.insert(0, moved.Finder)
 

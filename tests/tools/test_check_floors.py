@@ -111,7 +111,6 @@ BREACHES = {
     "environment": ({"training/a.py": "import os\nx = os.environ['A']\n"}, "training/a.py:2: environment"),
     "environment, getenv": ({"cli.py": "import os\nx = os.getenv('A')\n"}, "cli.py:2: environment"),
     "environment, from": ({"cli.py": "from os import environ\n"}, "cli.py:1: environment"),
-    "function_lines": ({"cli.py": "def f() -> None:\n" + "    print()\n" * 50}, "cli.py:1: function_lines"),
     "parameters": ({"cli.py": "def f(a, b, c, d, e, /, f, *g, h): ...\n"}, "cli.py:1: parameters"),
     "nesting": ({"cli.py": nested(4)}, "cli.py:1: nesting"),
     "nesting, of an else": (
@@ -192,13 +191,14 @@ def test_a_circle_of_a_folder_and_a_module_is_found(tmp_path: Path) -> None:
     assert (code, found) == (1, ["data/formats/rows.py:1: folder_cycle", "data/readers.py:1: folder_cycle"])
 
 
-def test_one_long_function_in_ten_is_too_many(tmp_path: Path) -> None:
+def test_long_functions_are_counted_and_only_warn(tmp_path: Path) -> None:
     short, long = "def f() -> None:\n    pass\n", "def f() -> None:\n" + "    print()\n" * 25
     code, _, rows = check(tmp_path, {"cli.py": short * 9 + long})
     row = rows["functions longer than 25 code lines"]
-    assert (code, row["value"], row["at_most"], row["ok"]) == (0, 0.1, 0.1, True)
-    code, _, rows = check(tmp_path, {"cli.py": short * 8 + long})
-    assert (code, rows["functions longer than 25 code lines"]["ok"]) == (1, False)
+    assert (code, row["value"]) == (0, 0.1)
+    code, found, _ = check(tmp_path, {"cli.py": short * 8 + long + "    print()\n" * 25})
+    assert code == 0
+    assert found == ["warning: cli.py:17: function_lines", "warning: setup.cfg:1: short_function_share"]
 
 
 def test_a_docstring_inside_code_lines_counts_nothing_but_a_string_value_does(tmp_path: Path) -> None:

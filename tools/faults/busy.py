@@ -50,7 +50,7 @@ MODES = {
 
 
 class QueueLog:
-    """What ``squeue`` has shown of a run's SLURM jobs. All mappings are by the name of the recipe's job."""
+    """The history of a run's SLURM jobs in ``squeue``. All mappings are by the name of the recipe's job."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

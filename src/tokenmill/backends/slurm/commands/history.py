@@ -1,4 +1,4 @@
-"""What SLURM has agreed to before: the ids of submitted jobs, and the requests that it has taken.
+"""The ids of submitted jobs, and the requests that SLURM has taken before.
 
 If SLURM objects to such a request now, the cluster has changed.
 
