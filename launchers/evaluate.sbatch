@@ -10,7 +10,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=400G
 #SBATCH --time=4:00:00
-# After a preemption or a node failure, SLURM starts this script again, and finished shards are kept.
+# After a time limit, a preemption or a node failure, this script starts again, and finished shards are kept.
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -e
@@ -21,11 +21,15 @@ set -e
 if [[ $* == *dry-run* && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M "$@"; fi
 if [[ $* == *dry-run* && $* != *--items* ]]; then set -- --items sample://items "$@"; fi
 
+# The job takes the nodes, GPUs and memory that SLURM has given it. A dry run without SLURM needs numbers.
+size=(--fill-allocation)
+if [[ -z $SLURM_JOB_ID ]]; then size=(--nodes 1 --gpus-per-node 8 --mem 400G); fi
+
 flags=(
     --executor allocation  # start one worker per GPU of these nodes, with srun
+    --requeue              # at the time limit, requeue this job if it has made progress
     --run-dir runs/evaluate
-    --nodes "${SLURM_JOB_NUM_NODES:-1}" --gpus-per-node "${SLURM_GPUS_ON_NODE:-8}"
-    --mem "${SLURM_MEM_PER_NODE:-400G}"
+    "${size[@]}"
     # Divide the items into 16 shards for each checkpoint. A worker loads the whole model, and takes shards.
     --set jobs.evaluate.sharding.mode=count --set jobs.evaluate.sharding.count=16
 )

@@ -10,7 +10,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=400G
 #SBATCH --time=8:00:00
-# After a preemption or a node failure, SLURM starts this script again, from the newest checkpoint.
+# After a time limit, a preemption or a node failure, this script starts again, from the newest checkpoint.
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -e
@@ -21,12 +21,16 @@ set -e
 if [[ $* == *dry-run* && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M-Instruct "$@"; fi
 if [[ $* == *dry-run* && $* != *--data* ]]; then set -- --data sample://chat "$@"; fi
 
+# The job takes the nodes, GPUs and memory that SLURM has given it. A dry run without SLURM needs numbers.
+size=(--fill-allocation)
+if [[ -z $SLURM_JOB_ID ]]; then size=(--nodes 1 --gpus-per-node 8 --mem 400G); fi
+
 # Epochs, batch size and learning rate follow from the model and the data, unless you add their flags.
 flags=(
     --executor allocation  # start one rank per GPU of these nodes, with srun
+    --requeue              # at the time limit, requeue this job if it has made progress
     --run-dir runs/fine-tune
-    --nodes "${SLURM_JOB_NUM_NODES:-1}" --gpus-per-node "${SLURM_GPUS_ON_NODE:-8}"
-    --mem "${SLURM_MEM_PER_NODE:-400G}"
+    "${size[@]}"
     --max-length 2048      # longer conversations are dropped
     --save-steps 100
 )

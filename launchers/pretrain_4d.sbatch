@@ -11,7 +11,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=400G
 #SBATCH --time=24:00:00
-# After a preemption or a node failure, SLURM starts this script again, from the newest checkpoint.
+# After a time limit, a preemption or a node failure, this script starts again, from the newest checkpoint.
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -e
@@ -22,11 +22,15 @@ set -e
 command=(run)
 if [[ $* == *dry-run* && $* != *--data* ]]; then command=(plan --only-layouts); fi
 
+# The job takes the nodes, GPUs and memory that SLURM has given it. A dry run without SLURM needs numbers.
+size=(--fill-allocation)
+if [[ -z $SLURM_JOB_ID ]]; then size=(--nodes 4 --gpus-per-node 8 --mem 400G); fi
+
 flags=(
     --executor allocation  # start one rank per GPU of these nodes, with srun
+    --requeue              # at the time limit, requeue this job if it has made progress
     --run-dir runs/pretrain
-    --nodes "${SLURM_JOB_NUM_NODES:-4}" --gpus-per-node "${SLURM_GPUS_ON_NODE:-8}"
-    --mem "${SLURM_MEM_PER_NODE:-400G}"
+    "${size[@]}"
     --tp 2                 # split each layer over two GPUs of a node
     --pp 2                 # split the layers into two stages, with the 1F1B schedule
     --cp 2                 # split each sequence, with ring attention

@@ -9,7 +9,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=200G
 #SBATCH --time=12:00:00
-# After a preemption or a node failure, SLURM starts this script again, and finished shards are kept.
+# After a time limit, a preemption or a node failure, this script starts again, and finished shards are kept.
 #SBATCH --requeue
 #SBATCH --open-mode=append
 set -e
@@ -21,6 +21,7 @@ if [[ $* == *dry-run* && $* != *--data* ]]; then set -- --data sample://pages "$
 
 flags=(
     --executor allocation  # start workers on the cores of these nodes, with srun
+    --requeue              # at the time limit, requeue this job if it has made progress
     --run-dir runs/web
     # MinHash as in FineWeb, for documents that are about 75 % similar
     --ngram-size 5 --num-bands 14 --hashes-per-bucket 8

@@ -6,7 +6,7 @@
 #   bash resume.sbatch runs/pretrain --dry-run
 #
 # `tokenmill status runs/pretrain --checkpoints` lists the steps.
-# Ask for the nodes that the run had, or give their new number to both sbatch and this script, as --nodes.
+# A training continues on the nodes that you ask sbatch for, which may be more or fewer than it had.
 #SBATCH --job-name=resume
 #SBATCH --nodes=4
 #SBATCH --gpus-per-node=8
@@ -30,5 +30,11 @@ if [[ $# == 0 || $1 == -* ]]; then
     set -- runs/pretrain "$@"
 fi
 
+flags=(
+    --executor allocation  # start the ranks or workers on these nodes, with srun
+    --requeue              # at the time limit, requeue this job if it has made progress
+)
+# The job takes the nodes, GPUs and memory that SLURM has given it. A dry run without SLURM keeps the run's.
+if [[ -n $SLURM_JOB_ID ]]; then flags+=(--fill-allocation); fi
 # With exec, SLURM's SIGTERM reaches tokenmill, and the job has its exit code. Your flags come last, and win.
-exec tokenmill resume --executor allocation "$@"
+exec tokenmill resume "${flags[@]}" "$@"

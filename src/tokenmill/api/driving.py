@@ -40,7 +40,7 @@ from tokenmill.api.placement import (
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
-from tokenmill.api.resuming.request import Resumption, continue_trainings
+from tokenmill.api.resuming.request import Resumption, continue_trainings, guard_branches
 from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
 from tokenmill.api.run_notices import (
     announce_dependency,
@@ -191,6 +191,8 @@ def start_run(
     """Check a loaded recipe against its inputs and its executor, then drive it or show its plan."""
     run = _follow_changes(run, manner, placement)
     run_dir = run.run_dir
+    if _is_superseded(run, placement):
+        return
     changes = _print_changes(run)
     executor = _make_checked_executor(run, manner, placement)
     loaded = run.recipe
@@ -282,6 +284,16 @@ def _follow_changes(run: RecipeRun, manner: RunMode, placement: PlacementOptions
         refuse_costly_restart(recipe, run.run_dir, has_asked=has_asked)
     sys.stderr.writelines(f"{line}\n" for line in lines)
     return replace(run, recipe=recipe)
+
+
+def _is_superseded(run: RecipeRun, placement: PlacementOptions) -> bool:
+    """Return whether a requeued batch script is past this command; refuse a return to a left branch."""
+    if not placement.requeue or placement.executor_name != "allocation":
+        return False
+    reason = guard_branches(run.recipe, run.run_dir, run.resumption)
+    if reason:
+        print(f"this command is skipped: {reason}", file=sys.stderr)
+    return bool(reason)
 
 
 def _print_changes(run: RecipeRun) -> list[str]:

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from tokenmill.api.options import Output, print_warning
@@ -10,9 +11,13 @@ from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.base import system
 from tokenmill.config import yaml_values
 from tokenmill.config.differences import flatten
+from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.capabilities import AllocationSize, MeasuresAllocation
+from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.conflicts import find_overruling_flag
 from tokenmill.executors.sites.site import Site
+from tokenmill.recipes.flags.allocation import FILL_FLAG
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -52,6 +57,8 @@ def resolve_flags(
         )
         if executor.name in ("local", "processes") and not (is_plan and "nodes" in names):
             nodes = NodeFacts(is_one_machine=True, cores_per_node=system.count_cores())
+        if wants_filling(flags):
+            nodes = replace(nodes, allocation=_measure_allocation(executor, is_plan=is_plan))
         if "time" in names and not executor.queues:
             print_warning(
                 "warning: --time is SLURM's time limit, and stops nothing here. --partition NAME or "
@@ -71,6 +78,29 @@ def resolve_flags(
     ):
         overrides.insert(0, yaml_values.Override.from_value("budget.hardware", placement.hardware_name))
     return overrides
+
+
+def wants_filling(flags: Sequence[TypedFlag]) -> bool:
+    """Return whether the last ``--fill-allocation`` among the flags is on."""
+    switches = [flag.read_switch() for flag in flags if find_standard_name(flag.name) == FILL_FLAG]
+    return bool(switches) and switches[-1]
+
+
+def _measure_allocation(executor: Executor, *, is_plan: bool) -> AllocationSize | None:
+    if not isinstance(executor, MeasuresAllocation):
+        raise ConfigError(
+            "this executor has no allocation to fill",
+            where=f"--{FILL_FLAG}",
+            expected="--executor allocation",
+            got=f"--executor {executor.name}",
+            fix=f"leave the flag out, or turn it off with --{FILL_FLAG} false",
+        )
+    size = executor.measure_allocation()
+    if size is None and is_plan:  # a run is refused by its executor
+        print_note(
+            f"--{FILL_FLAG} has no allocation to read; give the plan --nodes, --gpus-per-node and --mem"
+        )
+    return size
 
 
 def _warn_of_overruled(

@@ -18,7 +18,7 @@ from tokenmill.api.driving import (
     releasing,
     start_run,
 )
-from tokenmill.api.flags import print_flag_values
+from tokenmill.api.flags import print_flag_values, print_note, wants_filling
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import DetailsOption, print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
@@ -39,6 +39,8 @@ from tokenmill.executors.control.trust import confirm_remote_modules, confirm_ru
 from tokenmill.executors.frozen.snapshot import lacks_module
 from tokenmill.inputs.checkpoint_names import parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
+from tokenmill.recipes.flags.allocation import FILL_FLAG
+from tokenmill.recipes.flags.resources import COUNTS
 from tokenmill.recipes.keys.standard import find_standard_name
 from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
@@ -68,6 +70,7 @@ _OTHER_LENGTHS = (
 """Further flags and keys of a config that say the same."""
 _MODE_OPTIONS = ("dry_run", "details", "keep_old_inputs", "use_new_inputs")
 """The options of ``ResumeOptions`` that belong to ``RunMode``."""
+_REQUEUE_MODULE = "tokenmill.backends.slurm.allocation.requeue"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,11 +131,12 @@ def resume(
     mode_options = {name: given.pop(name, False) for name in _MODE_OPTIONS}
     manner = RunMode(detach=detach, controller=controller, **mode_options)
     dry_run = manner.dry_run
+    _drop_unusable_filling(run_dir)
     resumption = _read_resumption(given.pop("from_step", None))
     if overrides:
         read_command(run_dir)  # without one, the run's frozen code may not know the option
     chosen = load_placement(run_dir, PlacementOptions(**given))
-    of_flags = _resolve_flags(run_dir, chosen, overrides, is_plan=dry_run)
+    of_flags = _resolve_flags(run_dir, chosen, overrides, resumption, is_plan=dry_run)
     overrides = [*of_flags, *overrides]
     resumption = replace(resumption, given=_list_given_trainings(overrides))
     if not update_code and not dry_run:
@@ -140,6 +144,7 @@ def resume(
         if manner.use_new_inputs:
             _refuse_if_frozen_code_lacks("--use-new-inputs", run_dir)
         _pass_output_to_frozen_code(run_dir)
+        _check_frozen_requeue(run_dir, chosen)
         use_frozen_code(run_dir, chosen, "resume")
     if not dry_run and storage.list_names(storage.join(run_dir, PICKLES)):
         confirm_remote_modules(run_dir, ["its pickles"])
@@ -161,7 +166,7 @@ def resume(
 
 def _load_run(run_dir: str, overrides: list[Override], *, release: bool, update_code: bool) -> RecipeRun:
     """Return the stored run, with the overrides applied."""
-    loaded = recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
+    loaded = _load_recorded(run_dir)
     if overrides:
         return _change_run(run_dir, overrides, release or _has_released(loaded), update_code)
     return _keep_run(run_dir, releasing(loaded) if release else loaded, update_code)
@@ -195,6 +200,14 @@ def _refuse_if_frozen_code_lacks(option: str, run_dir: str) -> None:
     """Refuse an option that ``resume`` has had since 0.7.0, if the run's frozen code is older."""
     if lacks_module(run_dir, OutputRequest.__module__):  # this module came with the same release
         what = f"the run's frozen code is from a release whose `resume` does not take {option}"
+        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
+
+
+def _check_frozen_requeue(run_dir: str, placement: PlacementOptions) -> None:
+    """Refuse ``--requeue`` in an allocation if a site hands the command to frozen code that ignores it."""
+    needs_requeue = placement.requeue and placement.executor_name == "allocation"
+    if needs_requeue and placement.site and lacks_module(run_dir, _REQUEUE_MODULE):
+        what = "the run's frozen code is from a release that does not requeue an allocation"
         raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
 
 
@@ -263,13 +276,18 @@ def _without_last_stops(recipe: Recipe, overrides: Sequence[str]) -> Recipe:
 
 
 def _resolve_flags(
-    run_dir: str, placement: PlacementOptions, later: Sequence[str], *, is_plan: bool
+    run_dir: str, placement: PlacementOptions, later: Sequence[str], request: Resumption, *, is_plan: bool
 ) -> list[Override]:
     line = current_line()
     if not line.flags:
         return []
     swept = [each for each in parse_overrides(read_command(run_dir).overrides) if each.path[0] == "sweep"]
     overrides = line.resolve(read_recipe_values(run_dir), placement, [*swept, *later], is_plan=is_plan)
+    if wants_filling(line.flags) and not any(find_standard_name(flag.name) in COUNTS for flag in line.flags):
+        from tokenmill.api.resuming.filling import drop_needless_sizes  # deferred: it imports the trainers
+
+        recipe = _load_recorded(run_dir)
+        overrides = drop_needless_sizes(overrides, later, recipe, storage.absolute(run_dir), request)
     if sum(kind.is_training for kind in read_kinds(read_run(run_dir)).values()) > 1:
         from tokenmill.api.resuming.stages import spare_finished_trainings  # deferred: few runs have several
 
@@ -278,6 +296,24 @@ def _resolve_flags(
         # The command may start again under the run's frozen code, which may know only --set.
         sys.argv[2:2] = [word for each in overrides for word in ("--set", each)]
     return overrides
+
+
+def _drop_unusable_filling(run_dir: str) -> None:
+    """Remove ``--fill-allocation`` from the flags if it is off, or the run cannot change its size."""
+    line = current_line()
+    if wants_filling(line.flags):
+        from tokenmill.api.resuming.filling import explain_fixed_size  # deferred: it imports the trainers
+
+        named = [job for flag in line.flags if flag.name == "job" for job in flag.read_items()]
+        reason = explain_fixed_size(_load_recorded(run_dir), storage.absolute(run_dir), named)
+        if not reason:
+            return
+        print_note(f"--{FILL_FLAG} leaves the jobs of this run as they are, since {reason}")
+    line.flags = [flag for flag in line.flags if find_standard_name(flag.name) != FILL_FLAG]
+
+
+def _load_recorded(run_dir: str) -> Recipe:
+    return recipes.recipe_of_run(read_run(run_dir)["recipe"], locate_run_file(run_dir))
 
 
 def _keep_run(run_dir: str, recipe: Recipe, update_code: bool) -> RecipeRun:

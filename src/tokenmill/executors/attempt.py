@@ -420,11 +420,11 @@ def new_record(folder: JobFolder, shard: Shard, place: TaskPosition, num_earlier
         "outcome": "running",
     }
     if job.layout == "gang":  # only the failures since the last saved progress use up retries
-        record["progress"] = _list_saved_progress(folder)
+        record["progress"] = list_saved_progress(folder)
     return record
 
 
-def _list_saved_progress(folder: JobFolder) -> list[str]:
+def list_saved_progress(folder: JobFolder) -> list[str]:
     """Return the last names in the job's ``progress`` folder, which change whenever the gang saves."""
     names = storage.list_names(folder.at("progress"))
     checkpoints = [name for name in names if name.startswith("step-")]

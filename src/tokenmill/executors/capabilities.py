@@ -188,6 +188,23 @@ class DividesCores(Protocol):
         """As ``LimitPolicy.choose_cores``; the ``partners`` must run at the same time."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class AllocationSize:
+    """The nodes of an allocation, and what each of them has at least. Memory that is not known is 0."""
+
+    num_nodes: int
+    gpus_per_node: int
+    memory_bytes_per_node: int
+
+
+@runtime_checkable
+class MeasuresAllocation(Protocol):
+    """An executor that has its nodes already, so that jobs can take their size from them."""
+
+    def measure_allocation(self) -> AllocationSize | None:
+        """Return the size of the allocation; None for a plan that is made outside one."""
+
+
 @runtime_checkable
 class CountsNodes(Protocol):
     """An executor that knows before a launch how it will spread a gang."""

@@ -18,6 +18,7 @@ from tokenmill.api.resuming.extension import (
     spell_changes,
 )
 from tokenmill.api.resuming.obstacles import find_obstacle
+from tokenmill.base.environment import variable
 from tokenmill.checkpoint.index import NEWEST_NAME, known_steps, step_folder
 from tokenmill.errors import ConfigError, FormatError, StorageError
 from tokenmill.executors.control.trust import is_at_terminal
@@ -66,13 +67,7 @@ def branch_trainings(
         ConfigError: the training cannot continue from that step, or the user does not want to start again.
     """
     folders = folders_of(run_url)
-    sweep = recorded_sweep(read_run(run_url))
-    swept = sweep.jobs.keys() if sweep else set()
-    trainings = [
-        job.name
-        for job in recipe.in_order()
-        if job.name in folders.keys() - swept and job.kind.is_training and select_loop_options(job)
-    ]
+    trainings = list_continuable(recipe, run_url)
     going_back = "" if from_step is None else _choose_training(run_url, trainings, jobs, from_step)
     for name in trainings:
         brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], is_dry_run=is_dry_run)
@@ -83,6 +78,41 @@ def branch_trainings(
         else:
             recipe = brancher.go_on()
     return recipe
+
+
+def list_continuable(recipe: Recipe, run_url: str) -> list[str]:
+    """Return the trainings of a run that can continue a checkpoint with other options."""
+    sweep = recorded_sweep(read_run(run_url))
+    names = folders_of(run_url).keys() - (sweep.jobs.keys() if sweep else set())
+    return [
+        job.name
+        for job in recipe.in_order()
+        if job.name in names and job.kind.is_training and select_loop_options(job)
+    ]
+
+
+def find_training_to_take_back(recipe: Recipe, run_url: str, step: int | None, jobs: Sequence[str]) -> str:
+    """Return the training that ``--from-step`` means; empty if none, or if it went back before a requeue."""
+    if step is None:
+        return ""
+    name = _choose_training(run_url, list_continuable(recipe, run_url), jobs, step)
+    return "" if _went_back_before_requeue(folders_of(run_url)[name], step) else name
+
+
+def is_repeated_by_slurm(run_url: str) -> bool:
+    """Return whether this command's SLURM job has been requeued, and was the last to start the run."""
+    if variable("SLURM_RESTART_COUNT") in ("", "0"):
+        return False
+    last_start: str = read_run(run_url).get("slurm_job", "")  # the job's id, and then its restart count
+    return last_start.partition(" ")[0] == variable("SLURM_JOB_ID")
+
+
+def _went_back_before_requeue(current: JobFolder, step: int) -> bool:
+    """Return whether this SLURM job has branched a training at a step, even if other ranks ran it since."""
+    if not is_repeated_by_slurm(current.run_url):
+        return False
+    folders = [current, *(segment.folder for segment in TrainingHistory(current).segments)]
+    return any(_has_branched_at(folder, step) for folder in folders)
 
 
 def extend_resumed(recipe: Recipe, run_url: str, *, is_dry_run: bool) -> Recipe:
@@ -172,6 +202,11 @@ class _Brancher:
         if self._node.folder.url == self._current.url and _has_branched_at(self._current, step):
             _print(f"job {self._name} has gone back to step {step:,} already, and stays on that branch")
             return self._recipe
+        if _went_back_before_requeue(self._current, step):
+            changes = compare_options(self._current.job, self._node.job)
+            if all(_is_harmless(self._node.job, key) for key in changes):  # such as another number of GPUs
+                _print(f"job {self._name} has gone back to step {step:,} before this SLURM job was requeued")
+                return self.go_on()
         saved = find_step(self._history, step, f"--from-step {step}", needs_state=True)
         if not self._history.is_own(saved.folder):
             raise ConfigError(

@@ -13,6 +13,8 @@ from typing import Any
 from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.executors.capabilities import AllocationSize
+from tokenmill.recipes.flags.allocation import FILL_FLAG, choose_filling_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import find_standard_name
@@ -21,7 +23,8 @@ from tokenmill.run_folder.jobs.notice import parse_notice
 __all__: list[str] = []
 
 _GPU_COUNTS = ("gpus", "gpus-per-node", "gpus-per-task")
-_COUNTS = (*_GPU_COUNTS, "nodes", "ntasks", "ntasks-per-node")
+COUNTS = (*_GPU_COUNTS, "nodes", "ntasks", "ntasks-per-node")
+"""The flags that decide how many tasks a job has."""
 _MEMORIES = ("mem", "mem-per-gpu", "mem-per-cpu")
 _MAX_TASKS_ON_UNKNOWN_NODE = 8
 
@@ -33,6 +36,8 @@ class NodeFacts:
     is_one_machine: bool = False
     cores_per_node: int = 0
     gpus_per_node: int = 0
+    allocation: AllocationSize | None = None
+    """The allocation that ``--fill-allocation`` is to fill."""
 
 
 def translate_resources(
@@ -47,6 +52,8 @@ def translate_resources(
     Raises:
         ConfigError: a value is malformed, flags contradict each other, or no job can use them.
     """
+    if FILL_FLAG in flags:
+        flags = _fill_allocation(outline, flags, named, nodes, note)
     if not flags:
         return []
     request = _Request(flags, nodes)
@@ -84,6 +91,29 @@ def translate_resources(
         if changes:
             overrides.append(Override.from_value(f"jobs.{name}.resources+", changes))
     return overrides
+
+
+def _fill_allocation(
+    outline: RecipeOutline,
+    flags: Mapping[str, TypedFlag],
+    named: Sequence[str],
+    nodes: NodeFacts,
+    note: Callable[[str], object],
+) -> dict[str, TypedFlag]:
+    """Return the flags with those that ``--fill-allocation`` stands for in its place. Typed flags prevail."""
+    typed = {name: flag for name, flag in flags.items() if name != FILL_FLAG}
+    if nodes.allocation is None:
+        return typed
+    names = named or _find_model_jobs(outline)
+    # Only its user knows whether a script wants a task for each GPU, or one for each node as torchrun does.
+    if not names or set(names) & set(outline.select_jobs("script")):
+        note(f"--{FILL_FLAG} changes no job: it resizes only those that train or run a model, and no script")
+        return typed
+    jobs = [outline.jobs.get(name, {}) for name in names]
+    filling = choose_filling_flags(nodes.allocation, jobs, _Request(typed, nodes).counts, note)
+    if typed.keys() & _MEMORIES:
+        filling = {name: flag for name, flag in filling.items() if name not in _MEMORIES}
+    return filling | typed
 
 
 def refuse_unchanged_jobs(outline: RecipeOutline, job_flag: TypedFlag, overrides: Sequence[Override]) -> None:
@@ -178,7 +208,7 @@ class _Request:
         self.counts = {
             name: _read_count(flag, at_least=0 if name in _GPU_COUNTS else 1)
             for name, flag in flags.items()
-            if name in _COUNTS
+            if name in COUNTS
         }
         self.cpus = _read_count(flags["cpus-per-task"], at_least=1) if "cpus-per-task" in flags else 0
         gpus = [self.counts[name] for name in _GPU_COUNTS if name in self.counts]

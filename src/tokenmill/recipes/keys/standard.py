@@ -390,6 +390,9 @@ RESOURCE_OPTIONS: Mapping[str, StandardOption] = {
         "Time limit of each submission to SLURM.",
         aliases="t time-limit walltime",
     ),
+    "fill-allocation": StandardOption(
+        "", "With --executor allocation, take --nodes, --gpus-per-node and --mem from the allocation."
+    ),
     "signal": StandardOption("SIG@SECONDS", "Notice before the time limit, such as USR1@120."),
     "job": StandardOption("NAME", "Apply the flags to these jobs instead of the main ones."),
 }

@@ -44,6 +44,9 @@ class _GroupExecutor(AllocationExecutor):
         """Keep the cores that the allocation was sized for; a later driver resets those in job.yaml."""
         return self._cpus.get(job.name) or super().choose_cores(job, partners)
 
+    def _warn_of_idle_nodes(self, launch: Launch) -> None:
+        """Do not warn: tokenmill has sized this allocation for the largest job of its group."""
+
     def _record(self, launch: Launch) -> None:
         _log.info(
             "job %s starts %s; see %s", launch.folder.job.name, counted(launch.num_tasks, "task"), launch.url

@@ -11,16 +11,20 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import NoReturn
 
 from tokenmill import storage
 from tokenmill.backends.slurm.allocation.held import HeldAllocation
+from tokenmill.backends.slurm.allocation.requeue import Requeuer
 from tokenmill.backends.slurm.allocation.steps import LaunchSteps, cancel_orphans, list_site_flags
 from tokenmill.backends.slurm.commands.client import check_programs
 from tokenmill.backends.slurm.executor import check_folder
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.backends.slurm.supervisor.allocation import MAX_VNI_STEPS, takes_vni
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, JobError, SubmissionError
+from tokenmill.executors.capabilities import AllocationSize
 from tokenmill.executors.control.postmortem import next_resources
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import CORES_PER_GPU
@@ -29,6 +33,7 @@ from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.sites.site import Site
 from tokenmill.html import units
 from tokenmill.run_folder.evidence.failures import GROWTH
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import folders_of
 
@@ -49,17 +54,19 @@ class AllocationExecutor:
     Args:
         site: gives the setup, the container and the notice before the time limit.
         only_look: nothing will be started, so there need be no allocation.
+        requeue: put the SLURM job back into the queue if its time runs out after progress.
     """
 
     name = "allocation"
     queues = False
     is_inside_allocation = True
 
-    def __init__(self, site: Site = _NO_SITE, *, only_look: bool = False) -> None:
+    def __init__(self, site: Site = _NO_SITE, *, only_look: bool = False, requeue: bool = False) -> None:
         self.site = site
         self.poll_seconds = min(1.0, site.poll_seconds)
         self.settle_seconds = site.settle_seconds
         self._only_look = only_look
+        self._requeues = requeue and not only_look
         self._running: dict[str, LaunchSteps] = {}
         self._ends: dict[str, str] = {}
         self._suspects_nodes = False
@@ -71,11 +78,29 @@ class AllocationExecutor:
         """The allocation."""
         return HeldAllocation(self.site)
 
+    @cached_property
+    def _requeuer(self) -> Requeuer | None:
+        return Requeuer(self.held) if self._requeues else None
+
     def check(self) -> None:
         """As ``ChecksMachine.check``."""
         if not self._only_look:
             _log.info("SLURM job %s has %s", self.held.job_id, self._describe_nodes())
             check_programs(["srun", "scancel"])
+        if self._requeuer:
+            self._requeuer.warn_of_settings()
+
+    def measure_allocation(self) -> AllocationSize | None:
+        """As ``MeasuresAllocation.measure_allocation``. If some nodes have GPUs, only those count."""
+        if not variable("SLURM_JOB_ID"):
+            return None
+        sizes = list(self.held.nodes.values())
+        sizes = [size for size in sizes if size.gpus] or sizes
+        return AllocationSize(
+            num_nodes=len(sizes),
+            gpus_per_node=min(size.gpus for size in sizes),
+            memory_bytes_per_node=min(size.memory_bytes for size in sizes),
+        )
 
     def num_tasks(self, wanted: int) -> int:
         """At most the limit that the site states; ``fit`` cuts them to the nodes."""
@@ -118,13 +143,7 @@ class AllocationExecutor:
             self._suspects_nodes = False
             self.held.drop_dead_nodes(launch.folder.run_url)
         if self.held.is_ending and not self._running:
-            raise JobError(
-                "the allocation ends before the run is complete",
-                where=f"SLURM job {self.held.job_id}",
-                got="the tasks have stopped, and what they have saved is kept",
-                fix=f"in the next allocation: tokenmill resume {shlex.quote(launch.folder.run_url)}",
-                tag="may_pass",
-            )
+            self._end_allocation(launch.folder.run_url)
         self._fitted = []
         if not self.held.is_ending:
             launch = self._cap_growth(launch)
@@ -132,6 +151,22 @@ class AllocationExecutor:
         seconds = int(max(1, min(self.held.seconds_left, _NO_LIMIT_SECONDS)))
         resources = replace(launch.asked, time_seconds=seconds)
         return replace(launch, num_tasks=_count(self._fitted), resources=resources)
+
+    def _end_allocation(self, run_url: str) -> NoReturn:
+        """Requeue the SLURM job, which ends this process; raise JobError if it is not requeued."""
+        got = "the tasks have stopped, and what they have saved is kept"
+        fix = f"in the next allocation: tokenmill resume {shlex.quote(run_url)}"
+        if self._requeuer:
+            refusal = self._requeuer.requeue()
+            got = f"{refusal.reason}; {got}"
+            fix = f"{refusal.fix}; then, {fix}" if refusal.fix else fix
+        raise JobError(
+            "the allocation ends before the run is complete",
+            where=f"SLURM job {self.held.job_id}",
+            got=got,
+            fix=fix,
+            tag="may_pass",
+        )
 
     def _cap_growth(self, launch: Launch) -> Launch:
         """Cut memory that has grown beyond the nodes to what they have, unless that was too little too."""
@@ -239,8 +274,31 @@ class AllocationExecutor:
     def launch(self, launch: Launch) -> None:
         """Start the steps of a launch that ``fit`` has just returned."""
         cancel_orphans(launch.folder, self.held.job_id)
+        if self._requeuer:
+            self._requeuer.progress.note_launch(launch.folder.url)
+        self._warn_of_idle_nodes(launch)
         self._record(launch)
         self._running[launch.token] = LaunchSteps(launch, self._fitted, self.site, self.held)
+
+    def _warn_of_idle_nodes(self, launch: Launch) -> None:
+        """Warn if the run's only training or script leaves nodes or GPUs of the allocation unused."""
+        job = launch.folder.job
+        num_gpus = sum(size.gpus for size in self.held.nodes.values())
+        num_used_gpus = sum(len(share.gpus) for share in self._fitted)
+        is_full = len(self._fitted) == len(self.held.nodes) and num_used_gpus == num_gpus
+        if is_full or not _is_main_gang(job):
+            return
+        for name, folder in folders_of(launch.folder.run_url).items():
+            may_run_beside = _is_main_gang(folder.job) or folder.job.partner == job.name
+            if name != job.name and may_run_beside and not folder.manifest():
+                return
+        used = f"{len(self._fitted)} of the {units.counted(len(self.held.nodes), 'node')}"
+        if num_gpus:
+            used += f" and {num_used_gpus} of the {units.counted(num_gpus, 'GPU')}"
+        warn_once(
+            f"job {job.name} uses {used} of SLURM job {self.held.job_id}. Ask SLURM for less, or give the "
+            "job more with --nodes and --gpus-per-node or --ntasks-per-node"
+        )
 
     def _record(self, launch: Launch) -> None:
         record_intent(launch, self)
@@ -249,6 +307,8 @@ class AllocationExecutor:
 
     def live(self, launches: Sequence[Launch]) -> set[str]:
         """Launches with a step that runs; near the time limit their tasks are asked to save and stop."""
+        if self._requeuer:
+            self._requeuer.start_timer()
         if self._running:
             self.held.refresh()
         for token, steps in list(self._running.items()):
@@ -279,6 +339,11 @@ class AllocationExecutor:
             steps.end(began + seconds)
             self._suspects_nodes |= steps.has_failed()
 
+    def end_helpers(self) -> None:
+        """As ``KeepsProcesses.end_helpers``: nothing requeues the SLURM job once the driver has ended."""
+        if self._requeuer:
+            self._requeuer.end_command()
+
     def preview(self, launch: Launch) -> list[str]:
         """Nothing: the steps depend on the room that is free when the job starts."""
         return []
@@ -286,6 +351,10 @@ class AllocationExecutor:
 
 def _count(shares: Sequence[NodeShare]) -> int:
     return sum(share.num_tasks for share in shares)
+
+
+def _is_main_gang(job: Job) -> bool:
+    return job.layout == "gang" and (job.kind.is_training or job.kind.role == "script")
 
 
 def _count_reserved(job: Job, cores_per_gpu: int, sizes: Sequence[NodeSize]) -> int:

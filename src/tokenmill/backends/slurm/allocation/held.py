@@ -65,13 +65,16 @@ class HeldAllocation:
         self.job_id = variable("SLURM_JOB_ID")
         if not self.job_id or variable("SLURM_HET_SIZE"):
             raise _no_allocation("a heterogeneous job" if self.job_id else "SLURM_JOB_ID is not set")
+        # One task of a job array has the id of the array, which for scontrol means all tasks.
+        array_id = variable("SLURM_ARRAY_JOB_ID")
+        self.task_id = f"{array_id}_{variable('SLURM_ARRAY_TASK_ID')}" if array_id else self.job_id
         self.name = ""
         self._poll_seconds = site.poll_seconds
         self._asked_at = time.monotonic()
         self._end = math.inf
         names = self._query(None)
         if size is None:
-            details = run_client(["scontrol", "--details", "show", "job", self.job_id])
+            details = run_client(["scontrol", "--details", "show", "job", self.task_id])
             sizes = parse_nodes(details, site)
             self._has_gres = any(count_gpus(gres) for *_, gres in _NODE_LINE.findall(details))
         else:

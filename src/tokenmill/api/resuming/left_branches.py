@@ -1,0 +1,82 @@
+"""The guard of ``--requeue``: a batch script does not return a training to a branch that it has left.
+
+    the launcher's options    1 ──── 20 ──── 30        left
+                                      ╲
+    resume --from-step 20              21 ──── 25      current
+
+A copy of the launcher may still be queued, or SLURM may requeue it. Its options are those of the left branch,
+which would become the run's training again, for days and unnoticed.
+"""
+
+import shlex
+
+from tokenmill.api.changes import find_continued_step
+from tokenmill.api.resuming.branches import is_repeated_by_slurm
+from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.paths import is_job
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.history import TrainingHistory
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of
+
+__all__: list[str] = []
+
+
+def check_branches(recipe: Recipe, run_url: str, *, is_plain_resume: bool) -> str:
+    """Check that a command leaves each training on its current branch, or starts a new one.
+
+    Args:
+        recipe: the recipe with the command's options and branches.
+        run_url: the run.
+        is_plain_resume: the command is ``resume`` without ``--from-step``.
+
+    Returns:
+        The reason to skip the command, if a later command of its own batch script has made the current
+        branch before a requeue. Otherwise an empty text.
+
+    Raises:
+        ConfigError: the command would return to a branch that another command has left.
+    """
+    nodes = lay_out(recipe, run_url)
+    for name, current in folders_of(run_url).items():
+        if name not in nodes or not nodes[name].job.kind.is_training or not is_job(current.url):
+            continue
+        step = _find_branch_step(current)
+        if not step or not _returns_to_left_branch(nodes[name], current, is_plain_resume=is_plain_resume):
+            continue
+        if is_repeated_by_slurm(run_url):
+            return f"a later command of this SLURM job has continued job {name} after step {step:,}"
+        resume = shlex.join(["tokenmill", "resume", run_url])
+        raise ConfigError(
+            "this command would return to a branch that the training has left",
+            where=f"job {name}",
+            expected=f"the options of the current branch, which `resume` began after step {step:,}",
+            got=f"the options of an earlier branch; `tokenmill status {shlex.quote(run_url)} --checkpoints` "
+            "lists the changes",
+            fix=f"to continue the current branch, submit resume.sbatch or `{resume}`; "
+            "to return to the earlier branch, add --no-requeue to this command",
+        )
+    return ""
+
+
+def _find_branch_step(current: JobFolder) -> int:
+    """Return the step after which ``resume`` has last branched a training; 0 if it never has."""
+    history = TrainingHistory(current)
+    earlier = [segment.folder for segment in history.segments if history.is_own(segment.folder)]
+    origins = [folder.job.branched_from for folder in (*earlier, current) if folder.job.branched_from]
+    return int(origins[-1].rpartition("@")[2]) if origins else 0
+
+
+def _returns_to_left_branch(node: Node, current: JobFolder, *, is_plain_resume: bool) -> bool:
+    if node.folder.url == current.url:
+        return False
+    if not is_job(node.folder.url):
+        # With other ranks or more steps, a pretraining has a new folder and finds a checkpoint by itself.
+        return not node.job.branched_from and find_continued_step(node.job, node.folder.url, node.sources) > 0
+    if not is_plain_resume:
+        return True
+    # A plain `resume` may take back a change that has saved no checkpoint yet, such as a mistyped option.
+    wanted = TrainingHistory(node.folder).newest
+    present = TrainingHistory(current).newest
+    return wanted is None or present is None or wanted.url != present.url

@@ -1,0 +1,189 @@
+"""``--requeue``: a batch job whose time runs out after progress puts itself back into the queue.
+
+    notice ── tasks save and stop ── scontrol requeue ── SLURM's SIGTERM ── the batch script starts again
+
+The job keeps its id, so the jobs that wait for it with ``afterok`` keep waiting. The driver does not exit by
+itself after the requeue, since the batch script would then start its next command on an unfinished run.
+"""
+
+import contextlib
+import logging
+import os
+import re
+import tempfile
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from tokenmill.backends.slurm.allocation.held import HeldAllocation
+from tokenmill.backends.slurm.allocation.progress import AllocationProgress
+from tokenmill.backends.slurm.commands.client import ANSWER_SECONDS, read_config, run_client
+from tokenmill.base.environment import variable
+from tokenmill.errors import SubmissionError, TokenmillError
+from tokenmill.run_folder.files.events import warn_once
+
+__all__: list[str] = []
+
+_LAST_SECONDS = 10.0
+"""Time before the limit at which the job is requeued even if tasks still run. A later requeue may be too
+late: SLURM cancels the dependents of a job that has timed out."""
+_PAUSE_SECONDS = 1.0
+_SIGTERM_SECONDS = 300.0
+"""Time to wait for SLURM to end this start of a requeued job."""
+_log = logging.getLogger("tokenmill.driver")
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """The reason why a job is not requeued, and what its user can change."""
+
+    reason: str
+    fix: str = ""
+
+
+class Requeuer:
+    """Requeues the SLURM job of an allocation at most once.
+
+    Raises:
+        SubmissionError: SLURM does not answer.
+    """
+
+    def __init__(self, held: HeldAllocation) -> None:
+        self.progress = AllocationProgress(held.job_id)
+        self._held = held
+        self._first_fields = self._read_job()
+        self._lock = threading.Lock()
+        self._is_requeued = False
+        self._final_refusal: Refusal | None = None
+        self._timer_stop: threading.Event | None = None
+
+    def _read_job(self) -> dict[str, str]:
+        answer = run_client(["scontrol", "show", "job", self._held.task_id])
+        # A job's comment or command may contain such words too, but those are printed later.
+        return dict(reversed(re.findall(r"(?<!\S)(\w+)=(\S*)", answer)))
+
+    def warn_of_settings(self) -> None:
+        """Name the options of the job that will forbid a requeue, or lose its output in one."""
+        if refusal := _find_prohibition(self._first_fields):
+            warn_once(f"--requeue will have no effect, since {refusal.reason}: {refusal.fix}")
+        elif _truncates_output():
+            warn_once(
+                "a requeue will overwrite the output file of this SLURM job: "
+                "add `#SBATCH --open-mode=append` to the batch script"
+            )
+
+    def start_timer(self) -> None:
+        """Requeue the job just before its limit, also if tasks do not stop or the driver is busy."""
+        if self._timer_stop is None:
+            self._timer_stop = threading.Event()
+            threading.Thread(target=self._keep_time, args=[self._timer_stop], daemon=True).start()
+
+    def _keep_time(self, stop: threading.Event) -> None:
+        last_seconds = min(_LAST_SECONDS, self._held.notice_seconds / 2)
+        while not stop.wait(_PAUSE_SECONDS):
+            if self._held.seconds_left <= last_seconds:
+                with contextlib.suppress(OSError, TokenmillError):  # the driver reports a failed storage
+                    self._try_requeue()
+
+    def end_command(self) -> None:
+        """Stop the timer, and leave a record of progress for the later commands of the batch script."""
+        if self._timer_stop:
+            self._timer_stop.set()
+            self._timer_stop = None
+        with contextlib.suppress(OSError, TokenmillError):  # it must not hide the command's own result
+            if self._is_requeued:
+                self._progress_mark.unlink(missing_ok=True)
+            elif self.progress.describe():
+                self._progress_mark.touch(exist_ok=False)
+
+    @property
+    def _progress_mark(self) -> Path:
+        """An empty file on the batch script's node, whose commands need not share a run folder."""
+        started = re.sub(r"\W", "", self._first_fields.get("StartTime", ""))
+        return Path(tempfile.gettempdir(), f"tokenmill-progress-{os.getuid()}-{self._held.job_id}-{started}")
+
+    def requeue(self) -> Refusal:
+        """Requeue the job and wait until SLURM ends this process, or else return why that is not done."""
+        if refusal := self._try_requeue():
+            return refusal
+        time.sleep(_SIGTERM_SECONDS)
+        return Refusal("it is requeued, but SLURM has not ended its present start")
+
+    def _try_requeue(self) -> Refusal | None:
+        """Return None if the job is requeued. A controller that does not answer is asked again."""
+        deadline = time.monotonic() + ANSWER_SECONDS
+        with self._lock:
+            while not (self._is_requeued or self._final_refusal):
+                try:
+                    return self._ask_slurm()
+                except SubmissionError as error:
+                    if error.tag != "no_answer" or time.monotonic() > deadline:
+                        self._final_refusal = Refusal(f"SLURM has not requeued it: {error.got or error.what}")
+                time.sleep(_PAUSE_SECONDS)
+            return self._final_refusal
+
+    def _ask_slurm(self) -> Refusal | None:
+        # `scontrol requeue` would also revive a job that its user has just cancelled.
+        fields = self._read_job()
+        if fields.get("Restarts") != self._first_fields.get("Restarts"):
+            self._is_requeued = True  # by SLURM, by the user, or by a request whose answer was lost
+            return None
+        if fields.get("JobState") != "RUNNING" or self.progress.is_cancelled():
+            return Refusal("it is not requeued, since it has been cancelled or has ended")
+        if refusal := _find_prohibition(fields):
+            return Refusal(f"it is not requeued, since {refusal.reason}", refusal.fix)
+        cause = self._find_cause(is_preempted=fields.get("PreemptTime", "None") != "None")
+        if not cause:
+            return self._explain_missing_progress()
+        # The line comes first, since SLURM may kill this process before scontrol returns.
+        _log.warning("SLURM job %s ends, and is requeued to continue: %s", self._held.task_id, cause)
+        run_client(["scontrol", "requeue", self._held.task_id])
+        self._is_requeued = True
+        return None
+
+    def _find_cause(self, *, is_preempted: bool) -> str:
+        """Return the reason to expect more of another allocation; empty if there is none."""
+        if clause := self.progress.describe():
+            return clause
+        if self._progress_mark.exists():
+            return "an earlier command of the batch script has made progress"
+        # In its grace time a preempted job still runs. If it exited now, it would count as failed.
+        return "it was preempted" if is_preempted else ""
+
+    def _explain_missing_progress(self) -> Refusal:
+        if folder := self.progress.find_exhausted_script():
+            name = folder.job.name
+            return Refusal(
+                f"it is not requeued, since the script of job {name} has used up its restarts "
+                f"({folder.job.resources.max_lost - 1})",
+                "check that the script resumes from its checkpoint; then give sbatch a longer --time, or "
+                f"allow more restarts with --max-restarts of `submit` or with jobs.{name}.resources.max_lost",
+            )
+        return Refusal(
+            "it is not requeued, since it has finished no shard and saved no new checkpoint",
+            "give sbatch a longer --time, make the shards smaller, or save more often with --save-steps",
+        )
+
+
+def _find_prohibition(fields: dict[str, str]) -> Refusal | None:
+    """Return why SLURM does not requeue a job with these fields of ``scontrol show job``."""
+    if fields.get("BatchFlag") == "0":
+        return Refusal("SLURM requeues only batch jobs", "submit the command with sbatch, not salloc or srun")
+    if fields.get("Requeue") == "0":
+        return Refusal(
+            "the job's options or the cluster forbid a requeue (Requeue=0)",
+            "submit with `sbatch --requeue`; if the cluster does not allow that, "
+            "queue several copies with `sbatch --dependency=singleton`",
+        )
+    return None
+
+
+def _truncates_output() -> bool:
+    """Return whether SLURM empties the job's output file at each start; False if that is not known."""
+    if mode := variable("SLURM_OPEN_MODE"):  # sbatch sets it for --open-mode
+        return mode == "t"
+    try:
+        return read_config().get("JobFileAppend") in ("0", "No", "no")
+    except SubmissionError:
+        return False

@@ -1,0 +1,58 @@
+"""``--fill-allocation``: the flags of sbatch that stand for the size of the present allocation.
+
+On 4 nodes with 8 GPUs and 400G each, it stands for ``--nodes 4 --gpus-per-node 8 --mem 400G``.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from tokenmill.executors.capabilities import AllocationSize
+from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import read_mapping
+
+__all__: list[str] = []
+
+FILL_FLAG = "fill-allocation"
+_MEGABYTE = 2**20
+
+
+def choose_filling_flags(
+    size: AllocationSize,
+    jobs: Sequence[Mapping[str, Any]],
+    counts: Mapping[str, int],
+    note: Callable[[str], object],
+) -> dict[str, TypedFlag]:
+    """Return the flags that give some jobs the whole allocation, by their standard names.
+
+    Args:
+        size: the allocation.
+        jobs: the jobs to resize, as the recipe has them.
+        counts: the numbers of nodes, GPUs and tasks that the user has typed, by the names of their flags.
+        note: gets a sentence if a part of the allocation is not filled.
+    """
+    megabytes = size.memory_bytes_per_node // _MEGABYTE  # 0 if SLURM does not manage memory
+    gpu_counts = [count for name, count in counts.items() if name.startswith("gpus")]
+    uses_gpus = all(gpu_counts) and bool(gpu_counts or size.gpus_per_node)
+    values = {"nodes": size.num_nodes, "mem": megabytes}
+    if "gpus" in counts or "ntasks" in counts:
+        note(f"--{FILL_FLAG} leaves the number of tasks to --gpus and --ntasks")
+        has_share = "gpus" in counts and uses_gpus and size.gpus_per_node
+        values = {"mem-per-gpu": megabytes // size.gpus_per_node} if has_share else {}
+    elif uses_gpus:
+        values["gpus-per-node"] = size.gpus_per_node
+    elif "ntasks-per-node" not in counts:
+        gangs = [read_mapping(job, "resources") for job in jobs if job.get("layout") == "gang"]
+        if not gangs:  # the workers of an array spread over the free cores by themselves
+            return {}
+        num_nodes = counts.get("nodes", size.num_nodes)
+        values["ntasks-per-node"] = max(_count_ranks_per_node(resources, num_nodes) for resources in gangs)
+    if not size.gpus_per_node and not gpu_counts:
+        note(f"--{FILL_FLAG} finds no GPUs in this allocation; sbatch asks for them with --gpus-per-node")
+    return {name: TypedFlag(name, (str(value),)) for name, value in values.items() if value}
+
+
+def _count_ranks_per_node(resources: Mapping[str, Any], num_nodes: int) -> int:
+    """Return the ranks on each node of a gang without GPUs: as before, and at least one."""
+    numbers = {key: value for key, value in resources.items() if isinstance(value, int)}
+    return numbers.get("tasks_per_node") or math.ceil((numbers.get("tasks") or 1) / num_nodes)
