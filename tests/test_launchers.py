@@ -51,10 +51,12 @@ def test_a_job_passes_flags_on_and_reads_no_sample(name):
     assert not {"--data", "--model", "--items"} & set(words)
 
 
-@pytest.mark.parametrize("name", ["pretrain_4d", "evaluate", "fine_tune"])
-def test_a_job_uses_the_nodes_that_it_got(name):
-    output = launch(name, SLURM_JOB_NUM_NODES="3", SLURM_GPUS_ON_NODE="4", SLURM_MEM_PER_NODE="1024")
-    assert "--nodes 3 --gpus-per-node 4 --mem 1024 " in " ".join(output.splitlines())
+@pytest.mark.parametrize("name", LAUNCHERS)
+def test_a_job_requeues_itself_and_takes_its_size_from_slurm(name):
+    words = set(launch(name, SLURM_JOB_ID="1").splitlines())
+    assert "--requeue" in words
+    assert ("--fill-allocation" in words) == (name != "process_crawl")
+    assert not {"--nodes", "--gpus-per-node", "--mem"} & words
 
 
 @pytest.mark.parametrize("name", ["process_crawl", "pretrain_4d", "evaluate", "fine_tune"])

@@ -8,6 +8,7 @@ Only options of sbatch and flags after the script's name make them small, as a u
 """
 
 import json
+import math
 import os
 import re
 import shlex
@@ -22,6 +23,7 @@ from run_folders import outputs
 from story_crawl import BEGINNING, ENDING, NUM_STORIES, write_crawl
 
 import tokenmill
+from tokenmill.base.quantities import parse_duration
 from tokenmill.operations.report import collect
 
 pytestmark = pytest.mark.slurm
@@ -29,12 +31,21 @@ pytestmark = pytest.mark.slurm
 ROOT = Path(__file__).parents[2]
 NUM_STEPS = 8
 HELD_STEP = 5
-"""The disturbed training waits at the end of this step until it has been requeued."""
+"""A disturbed training waits at the end of this step until it has been requeued."""
 MAX_WAIT_SECONDS = 1200
 """It only ends a test that hangs."""
+MIN_SECONDS_LEFT = 45
+"""Time that a job has at least after its limit is shortened."""
 NO_GPUS = "--gpus-per-node 0 --cpus-per-task 1"
 TWO_RANKS = "--ntasks-per-node 1 --tp 1 --cp 1"
 SIXTEEN_RANKS = "--ntasks-per-node 8"
+CRAWL_FLAGS = (
+    "--data *.warc.gz --vocab-size 512 --validation-share 0.1"
+    # The recipe's other blocks would download the language identifier.
+    """ --set 'extract.blocks=[{kind: url, list_path: "input:lists"}, {kind: extract}]'"""
+    # Compiling the blocks of these two jobs would take longer than all of the jobs.
+    " --set 'filter.blocks=[{kind: sample, share: 1.0}]' --set 'clean.blocks=[{kind: sample, share: 1.0}]'"
+)
 
 
 class Project:
@@ -55,9 +66,10 @@ class Project:
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
-    def submit(self, name: str, flags: str, *, num_nodes: int = 1) -> str:
+    def submit(self, name: str, flags: str, *, num_nodes: int = 1, after: str = "") -> str:
         """Submit a launcher to nodes that have no GPUs and little memory; return the id of its job."""
-        options = ["--parsable", f"--nodes={num_nodes}", "--gpus-per-node=0", "--mem=12G"]
+        options = ["--parsable", f"--nodes={num_nodes}", "--gpus-per-node=0", "--mem=0"]
+        options += [f"--dependency=afterok:{after}"] if after else []
         job = self.call("sbatch", *options, str(ROOT / f"launchers/{name}.sbatch"), *shlex.split(flags))
         self.jobs.append(job)
         return job
@@ -82,14 +94,34 @@ class Project:
     def finish(self, job: str) -> None:
         self.wait_for(job, lambda state: state == "COMPLETED")
 
-    def pretrain(self, name: str, layout: str, *, last_step: int) -> str:
-        """Submit a training on two nodes, which waits at the end of the step after ``last_step``."""
+    def reach_time_limit(self, job: str) -> None:
+        """Shorten the limit of a running job, and wait until the job is requeued.
+
+        A limit that was short from the start would depend on the speed of the machine.
+        """
+        shown = self.show(job)
+        minutes = math.ceil((parse_duration(shown["RunTime"], "RunTime") + MIN_SECONDS_LEFT) / 60)
+        self.call("scontrol", "update", f"JobId={job}", f"TimeLimit={minutes}")
+        self.wait_for(job, lambda _: self.show(job)["Restarts"] != shown["Restarts"])
+        self.call("scontrol", "update", f"JobId={job}", f"TimeLimit={shown['TimeLimit']}")
+
+    def wait_for_step(self, job: str, name: str, step: int) -> None:
+        self.wait_for(job, lambda _: (self.folder / f"{name}.steps/waits-{step}").exists())
+
+    def pretrain(
+        self, name: str, layout: str, *, last_step: int, data: str = "runs/web", after: str = ""
+    ) -> str:
+        """Submit a training on two nodes, which waits at the end of the step after ``last_step``.
+
+        When it is asked to stop there, it does one more step, in which its ranks agree to save.
+        """
         self.allow_steps(name, last_step)
-        callbacks = json.dumps([{"kind": "paced_callback.Paced", "folder": f"{self.folder}/{name}.steps"}])
-        flags = f"--data runs/web --run-dir runs/{name} {NO_GPUS} {layout} --preset test --dtype float32"
+        paced = {"kind": "paced_callback.Paced", "folder": f"{self.folder}/{name}.steps"}
+        callbacks = json.dumps([paced | {"yields_to_stop": True}])
+        flags = f"--data {data} --run-dir runs/{name} {NO_GPUS} {layout} --preset test --dtype float32"
         flags += f" --seq-len 64 --batch-size 8 --steps {NUM_STEPS} --warmup-steps 2 --save-steps 2"
         flags += f" --set train.num_workers=0 --set {shlex.quote(f'train.callbacks={callbacks}')}"
-        return self.submit("pretrain_4d", flags, num_nodes=2)
+        return self.submit("pretrain_4d", flags, num_nodes=2, after=after)
 
     def allow_steps(self, name: str, last_step: int) -> None:
         (self.folder / f"{name}.steps").mkdir(exist_ok=True)
@@ -110,13 +142,8 @@ def project(real_slurm: str, tmp_path_factory: pytest.TempPathFactory) -> Iterat
     """A folder in which process_crawl.sbatch has made runs/web."""
     made = Project(tmp_path_factory.mktemp("launchers"))
     write_crawl(made.folder, host="stories.test")
-    flags = "--data *.warc.gz --vocab-size 512 --validation-share 0.1"
-    # The recipe's other blocks would download the language identifier.
-    flags += """ --set 'extract.blocks=[{kind: url, list_path: "input:lists"}, {kind: extract}]'"""
-    for job in ("filter", "clean"):  # compiling their blocks would take longer than all of the jobs
-        flags += f" --set '{job}.blocks=[{{kind: sample, share: 1.0}}]'"
     try:
-        made.finish(made.submit("process_crawl", flags))
+        made.finish(made.submit("process_crawl", CRAWL_FLAGS))
         yield made
     finally:
         made.call("scancel", *made.jobs)
@@ -141,42 +168,113 @@ def test_the_crawl_loses_its_duplicate(project: Project) -> None:
     assert counters["tokens"]["train_documents"] + counters["tokens"]["heldout_documents"] == NUM_STORIES + 1
 
 
-@pytest.mark.slow_except("2 ranks")
+@pytest.mark.slow_except("time limit")
 @pytest.mark.parametrize(
-    ("layout", "num_ranks", "mesh"),
-    [(TWO_RANKS, 2, "pp 2, dp 1, cp 1, tp 1"), (SIXTEEN_RANKS, 16, "pp 2, dp 2, cp 2, tp 2")],
-    ids=["2 ranks", "16 ranks"],
+    ("has_time_limit", "layout", "num_ranks", "mesh"),
+    [
+        (True, TWO_RANKS, 2, "pp 2, dp 1, cp 1, tp 1"),
+        (False, TWO_RANKS, 2, "pp 2, dp 1, cp 1, tp 1"),
+        (False, SIXTEEN_RANKS, 16, "pp 2, dp 2, cp 2, tp 2"),
+    ],
+    ids=["time limit", "2 ranks", "16 ranks"],
 )
 def test_a_requeued_training_ends_with_undisturbed_weights(
-    project: Project, layout: str, num_ranks: int, mesh: str
+    project: Project, has_time_limit: bool, layout: str, num_ranks: int, mesh: str
 ) -> None:
-    name = f"requeued-{num_ranks}"
+    name = f"requeued-{len(project.jobs)}"
     run = project.folder / "runs" / name
     job = project.pretrain(name, layout, last_step=HELD_STEP - 1)
+    project.wait_for_step(job, name, HELD_STEP)
     project.wait_for(job, lambda _: any(run.glob("jobs/train-*/**/step-*/index.json")))
-    project.call("scontrol", "requeuehold", job)
-    project.wait_for(job, lambda state: state not in ("RUNNING", "COMPLETING"))  # its processes are gone
     first_log = project.read_log(job)
+    if has_time_limit:
+        project.reach_time_limit(job)
+    else:
+        project.call("scontrol", "requeue", job)
+    project.wait_for(job, lambda state: state != "COMPLETING")  # the processes of its first start are gone
     project.allow_steps(name, NUM_STEPS)
-    project.call("scontrol", "release", job)
     project.finish(job)
 
     shown = project.show(job)
     assert (shown["Restarts"], shown["NumNodes"]) == ("1", "2")
     assert project.read_log(job).startswith(first_log)
     [resumed_step] = set(re.findall(r"resuming after step (\d+)", read_logs(run)))
-    assert 0 < int(resumed_step) <= HELD_STEP
+    assert 0 < int(resumed_step) <= HELD_STEP + 1
     assert f"rank 0 of {num_ranks} ({mesh})" in read_logs(run)
     assert len(read_weights(run)) >= 2
     assert read_weights(run) == read_weights(project.train_undisturbed(layout))
 
 
-def test_an_evaluation_is_sharded(project: Project) -> None:
+def submit_evaluation(project: Project, flags: str, *, after: str = "") -> str:
     item = {"task": "mill", "query": BEGINNING, "choices": [" barley golden", ENDING], "gold": 1}
     rows = [json.dumps(item | {"id": str(number)}) + "\n" for number in range(4)]
     (project.folder / "items.jsonl").write_text("".join(rows))
-    flags = f"--model {project.train_undisturbed(TWO_RANKS)} --items items.jsonl {NO_GPUS}"
-    project.finish(project.submit("evaluate", f"{flags} --ntasks-per-node 1 --set evaluate.sharding.count=2"))
+    flags += f" --items items.jsonl {NO_GPUS} --ntasks-per-node 1 --set evaluate.sharding.count=2"
+    return project.submit("evaluate", flags, after=after)
+
+
+@pytest.mark.slow
+def test_a_chain_of_launchers_passes_two_time_limits(project: Project) -> None:
+    """Each of the three jobs is submitted once, before the first has run."""
+    run = project.folder / "runs/chain"
+    crawl = project.submit("process_crawl", f"{CRAWL_FLAGS} --run-dir runs/chain-web")
+    training = project.pretrain("chain", TWO_RANKS, last_step=2, data="runs/chain-web", after=crawl)
+    evaluation = submit_evaluation(project, "--model runs/chain --run-dir runs/chain-scores", after=training)
+    for held_step, last_step in [(3, 5), (6, NUM_STEPS)]:
+        project.wait_for_step(training, "chain", held_step)
+        project.reach_time_limit(training)
+        assert project.show(evaluation)["JobState"] == "PENDING"
+        project.wait_for(training, lambda state: state != "COMPLETING")
+        project.allow_steps("chain", last_step)
+    project.finish(evaluation)
+
+    assert project.show(training)["Restarts"] == "2"
+    assert project.read_log(training).count("requeued to continue: job train has saved a checkpoint") == 2
+    assert set(re.findall(r"resuming after step (\d+)", read_logs(run))) == {"4", "7"}
+    assert len(read_weights(run)) >= 2
+    assert read_weights(run) == read_weights(project.train_undisturbed(TWO_RANKS))
+    assert tokenmill.open_run(project.folder / "runs/chain-scores").state == "complete"
+
+
+@pytest.mark.slow
+def test_a_branch_outlasts_a_time_limit_and_a_copy_of_the_first_launcher(project: Project) -> None:
+    run = project.folder / "runs/branched"
+    first = project.pretrain("branched", TWO_RANKS, last_step=HELD_STEP - 1)
+    project.wait_for_step(first, "branched", HELD_STEP)
+    project.wait_for(first, lambda _: any(run.glob("jobs/train-*/progress/step-000004/index.json")))
+    project.call("scancel", first)
+    project.wait_for(first, lambda state: state == "CANCELLED")
+    branch = project.submit("resume", f"{run} --from-step 4 --lr 1e-5", num_nodes=2)
+    project.allow_steps("branched", HELD_STEP)
+    project.wait_for_step(branch, "branched", HELD_STEP + 1)
+    project.reach_time_limit(branch)
+    project.wait_for(branch, lambda state: state != "COMPLETING")
+    project.allow_steps("branched", NUM_STEPS)
+    project.finish(branch)
+    copy = project.pretrain("branched", TWO_RANKS, last_step=NUM_STEPS)
+    project.wait_for(copy, lambda state: state == "FAILED")
+
+    assert project.show(first)["Restarts"] == "0"
+    assert "stays on that branch" in project.read_log(branch)
+    assert "would leave the current branch of the training" in project.read_log(copy)
+    assert len(list(run.glob("jobs/train-*"))) == 2
+    assert tokenmill.open_run(run).state == "complete"
+
+
+@pytest.mark.slow
+def test_resume_uses_all_of_its_nodes(project: Project) -> None:
+    flags = "--data runs/web --run-dir runs/grown --gpus-per-node 0 --cpus-per-task 1 --tp 1 --pp 1 --cp 1"
+    flags += " --ntasks-per-node 1 --preset test --dtype float32 --seq-len 64 --batch-size 8 --steps 4"
+    flags += " --warmup-steps 2 --set train.num_workers=0 --stop-at-step 2"
+    project.finish(project.submit("pretrain_4d", flags))
+    project.finish(project.submit("resume", "runs/grown", num_nodes=2))
+    logs = read_logs(project.folder / "runs/grown")
+    assert "rank 0 of 2 " in logs
+    assert "starting after step 2 " in logs
+
+
+def test_an_evaluation_is_sharded(project: Project) -> None:
+    project.finish(submit_evaluation(project, f"--model {project.train_undisturbed(TWO_RANKS)}"))
     run = project.folder / "runs/evaluate"
     assert len(tokenmill.open_run(run).outputs("evaluate", "details")) >= 2
     assert tokenmill.open_run(run).state == "complete"

@@ -40,7 +40,7 @@ from tokenmill.api.placement import (
 from tokenmill.api.plan_view import PlanView, show_plan
 from tokenmill.api.preparing import prepare_run
 from tokenmill.api.removal.starting import refuse_changed_runs
-from tokenmill.api.resuming.request import Resumption, continue_trainings, guard_branches
+from tokenmill.api.resuming.request import Resumption, continue_trainings
 from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
 from tokenmill.api.run_notices import (
     announce_dependency,
@@ -92,6 +92,7 @@ from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.changes import collect_kept_work
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.output_request import OutputRequest, save_output_request
 from tokenmill.run_folder.quota.full import full_disk_error
@@ -290,7 +291,11 @@ def _is_superseded(run: RecipeRun, placement: PlacementOptions) -> bool:
     """Return whether a requeued batch script is past this command; refuse a return to a left branch."""
     if not placement.requeue or placement.executor_name != "allocation":
         return False
-    reason = guard_branches(run.recipe, run.run_dir, run.resumption)
+    if not is_run(run.run_dir) or not any(job.kind.is_training for job in run.recipe.jobs):
+        return False
+    from tokenmill.api.resuming import left_branches  # deferred: it imports the trainers' options
+
+    reason = left_branches.check_branches(run.recipe, storage.absolute(run.run_dir), run.resumption)
     if reason:
         print(f"this command is skipped: {reason}", file=sys.stderr)
     return bool(reason)

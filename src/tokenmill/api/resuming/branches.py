@@ -141,13 +141,17 @@ def _is_same_training(node: Node, current: JobFolder) -> bool:
     if current.record.get("edits", {}) != node.edits:
         return False
     history = TrainingHistory(current)
-    changes = compare_options(current.job, node.job)
     if any(segment.folder.url == node.folder.url for segment in history.segments):
         # This is the training's first command, as a requeued batch script gives it.
-        return all(_is_harmless(node.job, key) for key in changes)
-    keys = {key.rpartition(".")[2] for key in changes}
+        return has_same_learning(current.job, node.job)
+    keys = {key.rpartition(".")[2] for key in compare_options(current.job, node.job)}
     is_longer = is_extended(node.job, history)
     return keys == {"tasks"} or (is_longer and keys <= {"num_steps", "explicit_defaults", "tasks"})
+
+
+def has_same_learning(earlier: Job, later: Job) -> bool:
+    """Return whether two trainings differ only in ranks, or in options without an effect on learning."""
+    return all(_is_harmless(later, key) for key in compare_options(earlier, later))
 
 
 def _is_harmless(job: Job, key: str) -> bool:
@@ -202,11 +206,10 @@ class _Brancher:
         if self._node.folder.url == self._current.url and _has_branched_at(self._current, step):
             _print(f"job {self._name} has gone back to step {step:,} already, and stays on that branch")
             return self._recipe
-        if _went_back_before_requeue(self._current, step):
-            changes = compare_options(self._current.job, self._node.job)
-            if all(_is_harmless(self._node.job, key) for key in changes):  # such as another number of GPUs
-                _print(f"job {self._name} has gone back to step {step:,} before this SLURM job was requeued")
-                return self.go_on()
+        is_same_training = has_same_learning(self._current.job, self._node.job)  # perhaps on other GPUs
+        if is_same_training and _went_back_before_requeue(self._current, step):
+            _print(f"job {self._name} has gone back to step {step:,} before this SLURM job was requeued")
+            return self.go_on()
         saved = find_step(self._history, step, f"--from-step {step}", needs_state=True)
         if not self._history.is_own(saved.folder):
             raise ConfigError(

@@ -10,8 +10,8 @@ which would become the run's training again, for days and unnoticed.
 
 import shlex
 
-from tokenmill.api.changes import find_continued_step
-from tokenmill.api.resuming.branches import is_repeated_by_slurm
+from tokenmill.api.resuming.branches import has_same_learning, is_repeated_by_slurm
+from tokenmill.api.resuming.request import Resumption
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import Node, lay_out
@@ -23,39 +23,39 @@ from tokenmill.run_folder.reading import folders_of
 __all__: list[str] = []
 
 
-def check_branches(recipe: Recipe, run_url: str, *, is_plain_resume: bool) -> str:
-    """Check that a command leaves each training on its current branch, or starts a new one.
+def check_branches(recipe: Recipe, run_url: str, request: Resumption | None) -> str:
+    """Check that a command leaves each training on its current branch, unless ``resume`` begins a new one.
 
     Args:
         recipe: the recipe with the command's options and branches.
         run_url: the run.
-        is_plain_resume: the command is ``resume`` without ``--from-step``.
+        request: None for a command other than ``resume``.
 
     Returns:
         The reason to skip the command, if a later command of its own batch script has made the current
         branch before a requeue. Otherwise an empty text.
 
     Raises:
-        ConfigError: the command would return to a branch that another command has left.
+        ConfigError: the command would leave a branch that another command has made.
     """
     nodes = lay_out(recipe, run_url)
     for name, current in folders_of(run_url).items():
         if name not in nodes or not nodes[name].job.kind.is_training or not is_job(current.url):
             continue
         step = _find_branch_step(current)
-        if not step or not _returns_to_left_branch(nodes[name], current, is_plain_resume=is_plain_resume):
+        if not step or not _leaves_branch(nodes[name], current, request):
             continue
         if is_repeated_by_slurm(run_url):
             return f"a later command of this SLURM job has continued job {name} after step {step:,}"
         resume = shlex.join(["tokenmill", "resume", run_url])
         raise ConfigError(
-            "this command would return to a branch that the training has left",
+            "this command would leave the current branch of the training",
             where=f"job {name}",
             expected=f"the options of the current branch, which `resume` began after step {step:,}",
-            got=f"the options of an earlier branch; `tokenmill status {shlex.quote(run_url)} --checkpoints` "
+            got=f"other options, such as those of an earlier branch; `tokenmill status {shlex.quote(run_url)} --checkpoints` "
             "lists the changes",
             fix=f"to continue the current branch, submit resume.sbatch or `{resume}`; "
-            "to return to the earlier branch, add --no-requeue to this command",
+            "to leave it, add --no-requeue to this command, or choose another --run-dir",
         )
     return ""
 
@@ -68,13 +68,16 @@ def _find_branch_step(current: JobFolder) -> int:
     return int(origins[-1].rpartition("@")[2]) if origins else 0
 
 
-def _returns_to_left_branch(node: Node, current: JobFolder, *, is_plain_resume: bool) -> bool:
+def _leaves_branch(node: Node, current: JobFolder, request: Resumption | None) -> bool:
     if node.folder.url == current.url:
         return False
     if not is_job(node.folder.url):
-        # With other ranks or more steps, a pretraining has a new folder and finds a checkpoint by itself.
-        return not node.job.branched_from and find_continued_step(node.job, node.folder.url, node.sources) > 0
-    if not is_plain_resume:
+        if request is not None or node.job.branched_from:
+            return False
+        # With other ranks, the first options have a new folder. It would start again from step 1, or find
+        # the checkpoints of the left branch by itself.
+        return not has_same_learning(current.job, node.job)
+    if request is None or request.from_step is not None:
         return True
     # A plain `resume` may take back a change that has saved no checkpoint yet, such as a mistyped option.
     wanted = TrainingHistory(node.folder).newest

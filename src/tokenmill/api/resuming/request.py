@@ -50,13 +50,3 @@ def continue_trainings(
         given=request.given,
         is_dry_run=is_dry_run,
     )
-
-
-def guard_branches(recipe: Recipe, run_dir: str, request: Resumption | None) -> str:
-    """As ``left_branches.check_branches``, for any recipe and any folder."""
-    if not is_run(run_dir) or not any(job.kind.is_training for job in recipe.jobs):
-        return ""
-    from tokenmill.api.resuming import left_branches  # deferred: it imports the trainers' options
-
-    is_plain_resume = request is not None and request.from_step is None
-    return left_branches.check_branches(recipe, storage.absolute(run_dir), is_plain_resume=is_plain_resume)

@@ -1,0 +1,114 @@
+"""--requeue and --fill-allocation choose the right training, here in dry runs in a made-up allocation."""
+
+import re
+from pathlib import Path
+
+import pytest
+from made_up_allocation import MadeUpAllocation
+from resumed_runs import tokenmill, write_inputs, write_recipe
+
+pytestmark = pytest.mark.not_quick
+
+LAUNCHER = "--executor allocation --requeue --dry-run"
+FILLING = f"{LAUNCHER} --fill-allocation"
+LEFT = "would leave the current branch of the training"
+GPU_NODES = "Nodes=n[1-2] CPU_IDs=0-7 Mem=16000 GRES=gpu:4(IDX:0-3)"
+CPU_NODES = "Nodes=n[1-2] CPU_IDs=0-7 Mem=16000 GRES="
+
+
+@pytest.fixture(autouse=True)
+def slurm(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_inputs(tmp_path)
+    return MadeUpAllocation(monkeypatch)
+
+
+def build_command(kind="pretraining"):
+    return f"run {write_recipe(Path.cwd(), kind)} --run-dir run --save-total-limit 9"
+
+
+def read_resources(printed):
+    return {key: int(value) for key, value in re.findall(r"\b(tasks|gpus|memory_bytes)=(\d+)", printed)}
+
+
+@pytest.mark.slow_except("pretraining-5")
+@pytest.mark.parametrize(("kind", "last_step"), [("pretraining", 5), ("pretraining", 6), ("lora", 5)])
+def test_a_launcher_does_not_return_to_a_left_branch(kind, last_step, monkeypatch):
+    first = build_command(kind)
+    tokenmill(f"{first} --stop-at-step {last_step}")
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    tokenmill("resume run --from-step 2 --lr 0.001 --stop-at-step 4")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert LEFT in tokenmill(f"{first} {LAUNCHER}", code=1)
+    assert LEFT in tokenmill(f"{first} {LAUNCHER} --ntasks 2", code=1)
+    tokenmill(f"{first} {LAUNCHER} --no-requeue")
+    tokenmill(f"{first} {LAUNCHER} --lr 0.001")
+    assert "checkpoint of step 4" in tokenmill(f"{first} {LAUNCHER} --lr 0.001 --ntasks 2")
+    tokenmill(f"resume run {LAUNCHER}")
+
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert LEFT in tokenmill(f"{first} {LAUNCHER}", code=1)
+    monkeypatch.setenv("SLURM_JOB_ID", "8")  # a batch script with both commands
+    assert "this command is skipped" in tokenmill(f"{first} {LAUNCHER}")
+
+
+def test_a_requeued_resume_does_not_go_back_again(monkeypatch):
+    tokenmill(build_command())
+    back = "resume run --from-step 2 --lr 0.001"
+    tokenmill(f"{back} --stop-at-step 4")
+    assert "continues from the checkpoint of step 2" in tokenmill(f"{back} {LAUNCHER} --ntasks 2")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert "stays on that branch" in tokenmill(f"{back} {LAUNCHER}")
+    assert "continues from the checkpoint of step 4" in tokenmill(f"{back} {LAUNCHER} --ntasks 2")
+
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    tokenmill("resume run --from-step 4 --lr 0.002 --stop-at-step 5")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    assert LEFT in tokenmill(f"{back} {LAUNCHER}", code=1)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "flags", "tasks", "gpus", "megabytes"),
+    [
+        ([GPU_NODES], "", 8, 1, 4000),
+        ([GPU_NODES, "Nodes=n3 CPU_IDs=0-7 Mem=100 GRES="], "", 8, 1, 4000),
+        ([GPU_NODES.replace("16000", "0")], "", 8, 1, None),
+        ([GPU_NODES], "--nodes 1 --mem 8000", 4, 1, 2000),
+        ([GPU_NODES], "--gpus 2", 2, 1, 4000),
+        ([GPU_NODES], "--gpus-per-node 0 --ntasks-per-node 2", 4, 0, 8000),
+        ([CPU_NODES], "", 2, None, 16000),
+        ([GPU_NODES], "--fill-allocation false", None, None, None),
+    ],
+)
+def test_a_training_takes_the_size_of_the_allocation(slurm, nodes, flags, tasks, gpus, megabytes):
+    slurm.node_lines = nodes
+    printed = tokenmill(f"{build_command()} --batch-size 16 {FILLING} {flags}")
+    expected = {"tasks": tasks, "gpus": gpus, "memory_bytes": megabytes and megabytes * 2**20}
+    assert read_resources(printed) == {key: value for key, value in expected.items() if value is not None}
+
+
+def test_resume_resizes_only_a_training_with_steps_to_do(slurm):
+    slurm.node_lines = [CPU_NODES]
+    tokenmill(f"{build_command()} --stop-at-step 2")
+    assert "resources.tasks was" in tokenmill(f"resume run {FILLING}")
+    tokenmill("resume run")
+    assert read_resources(tokenmill(f"resume run {FILLING}")) == {}
+    for flags in ("--steps 8", "--from-step 2", "--from-step 2 --job train"):
+        assert "resources.tasks was" in tokenmill(f"resume run {FILLING} {flags}")
+
+
+def test_resume_keeps_the_size_of_a_run_that_would_start_again(slurm):
+    slurm.node_lines = [CPU_NODES]
+    tokenmill(f"{build_command()} --sweep train.seed=1,2 --set jobs.train.stop_at_step=2", code=None)
+    assert "a sweep or a custom training would start again" in tokenmill(f"resume run {FILLING}")
+    Path("run/command.json").unlink()
+    assert "has not saved its command" in tokenmill(f"resume run {FILLING}")
+
+
+def test_filling_needs_an_allocation(monkeypatch):
+    assert "no allocation to fill" in tokenmill(f"{build_command()} --fill-allocation", code=1)
+    monkeypatch.delenv("SLURM_JOB_ID")
+    assert "has no allocation to read" in tokenmill(f"{build_command()} {FILLING}")
+    assert "not in an allocation" in tokenmill(
+        f"{build_command()} --fill-allocation --executor allocation", 1
+    )

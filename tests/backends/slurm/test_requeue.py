@@ -1,0 +1,197 @@
+"""--requeue in a made-up allocation; tests/slurm/test_sbatch_launchers.py has the real SLURM."""
+
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from made_up_allocation import MadeUpAllocation
+from pool_jobs import wait_for
+from sharing_jobs import make_job, make_recipe
+
+from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, save_placement
+from tokenmill.backends.slurm.allocation import requeue, steps
+from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
+from tokenmill.errors import ConfigError, JobError, SubmissionError
+from tokenmill.executors.control.preparation import prepare_run
+from tokenmill.executors.launch import Launch, new_token
+from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.run_folder.ledger import JobFolder
+
+NO_PROGRESS = "has finished no shard and saved no new checkpoint"
+
+
+@pytest.fixture(autouse=True)
+def slurm(monkeypatch, tmp_path):
+    monkeypatch.setattr(steps.LaunchSteps, "_build_script", lambda *_: "exec sleep 600")
+    monkeypatch.setattr(requeue, "_SIGTERM_SECONDS", 0)
+    monkeypatch.setattr(requeue, "_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    warn_once.cache_clear()
+    return MadeUpAllocation(monkeypatch)
+
+
+class Command:
+    """One command of a batch script, with one job whose tasks only sleep."""
+
+    def __init__(self, run: Path, *, ranks=0, role="", requeues=True, **resources):
+        job = make_job(run, "a", count=2, ranks=ranks, resources=resources)
+        recipe = make_recipe(replace(job, declared_kind=JobKind(role=role)) if role else job)
+        nodes = lay_out(recipe, str(run))
+        prepare_run(recipe, str(run), nodes, retry_failed=False, is_successor=False)
+        self.folder = nodes["a"].folder
+        self.executor = AllocationExecutor(Site(name="s"), requeue=requeues)
+        self.launch = None
+
+    def start(self):
+        self.launch = self.executor.fit(Launch(token=new_token(), folder=self.folder, num_tasks=1))
+        self.executor.launch(self.launch)
+        return self
+
+    def save(self, step, *, is_complete=True):
+        Path(self.folder.at("status")).mkdir(exist_ok=True)
+        checkpoint = Path(self.folder.at("progress", f"step-{step:06d}"))
+        checkpoint.mkdir(parents=True)
+        (checkpoint / ("index.json" if is_complete else "part")).touch()
+
+    def reach_time_limit(self):
+        """Return the error of the driver. After a requeue, a real SLURM would have ended it before."""
+        self.executor.cancel([self.launch])
+        self.executor.held.notice_seconds = 10**6
+        with pytest.raises(JobError, match="the allocation ends") as raised:
+            self.executor.fit(self.launch)
+        self.executor.end_helpers()
+        return str(raised.value)
+
+
+def finish_shards(monkeypatch, *shards):
+    monkeypatch.setattr(JobFolder, "done", lambda _: set(shards))
+
+
+@pytest.mark.parametrize("requeues", [True, False])
+def test_a_finished_shard_requeues_only_with_the_flag(slurm, tmp_path, monkeypatch, requeues):
+    command = Command(tmp_path / "run", requeues=requeues).start()
+    finish_shards(monkeypatch, 0)
+    command.reach_time_limit()
+    assert slurm.requeued == (["7"] if requeues else [])
+
+
+def test_shards_of_an_earlier_allocation_are_no_progress(slurm, tmp_path, monkeypatch):
+    finish_shards(monkeypatch, 0)
+    assert NO_PROGRESS in Command(tmp_path / "run").start().reach_time_limit()
+    assert slurm.requeued == []
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_only_a_new_and_complete_checkpoint_is_progress(slurm, tmp_path, is_complete):
+    command = Command(tmp_path / "run", ranks=1)
+    command.save(2)
+    command.start().save(4, is_complete=is_complete)
+    assert (NO_PROGRESS in command.reach_time_limit()) != is_complete
+    assert bool(slurm.requeued) == is_complete
+
+
+def test_a_script_is_requeued_until_its_restarts_are_used_up(slurm, tmp_path):
+    errors = [
+        Command(tmp_path / "run", ranks=1, role="script", max_lost=3).start().reach_time_limit()
+        for _ in range(3)
+    ]
+    assert slurm.requeued == ["7", "7"]
+    assert "has used up its restarts (2)" in errors[-1]
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason", "is_known_early"),
+    [
+        ({"Requeue": "0"}, "forbid a requeue", True),
+        ({"BatchFlag": "0"}, "requeues only batch jobs", True),
+        ({"JobState": "CANCELLED"}, "has been cancelled", False),
+        ({"JobState": "COMPLETING"}, "has been cancelled", False),
+    ],
+)
+def test_a_job_that_may_not_be_requeued_says_why(slurm, tmp_path, caplog, fields, reason, is_known_early):
+    slurm.fields |= fields
+    command = Command(tmp_path / "run", ranks=1).start()
+    command.executor._requeuer.warn_of_settings()
+    command.save(2)
+    assert (reason in caplog.text) == is_known_early
+    assert reason in command.reach_time_limit()
+    assert slurm.requeued == []
+
+
+def test_a_refusal_is_reported_and_a_silent_controller_is_asked_again(slurm, tmp_path):
+    slurm.errors = [SubmissionError("silent", tag="no_answer"), SubmissionError("failed", got="disabled")]
+    command = Command(tmp_path / "run", ranks=1, role="script").start()
+    assert "SLURM has not requeued it: disabled" in command.reach_time_limit()
+
+
+def test_a_preempted_job_needs_no_progress(slurm, tmp_path):
+    command = Command(tmp_path / "run").start()
+    slurm.fields["PreemptTime"] = "2027-01-01T00:00:00"
+    command.reach_time_limit()
+    assert slurm.requeued == ["7"]
+
+
+def test_a_task_of_a_job_array_requeues_only_itself(slurm, tmp_path, monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "3")
+    Command(tmp_path / "run", ranks=1, role="script").start().reach_time_limit()
+    assert slurm.requeued == ["7_3"]
+
+
+def test_the_progress_of_an_earlier_command_counts_once(slurm, tmp_path):
+    first = Command(tmp_path / "first", ranks=1).start()
+    first.save(2)
+    first.executor.cancel([first.launch])
+    first.executor.end_helpers()
+    Command(tmp_path / "second").start().reach_time_limit()
+    assert NO_PROGRESS in Command(tmp_path / "second").start().reach_time_limit()
+    assert slurm.requeued == ["7"]
+
+
+def test_tasks_that_do_not_stop_are_requeued_before_the_limit(slurm, tmp_path, monkeypatch):
+    monkeypatch.setattr(steps.LaunchSteps, "_send_notice", lambda _: False)
+    command = Command(tmp_path / "run", ranks=1).start()
+    command.save(2)
+    assert command.executor.live([command.launch])
+    slurm.time_left = "0:09"
+    command.executor.held._query(None)
+    wait_for(lambda: slurm.requeued)
+    monkeypatch.setattr(steps.LaunchSteps, "request_stop", lambda self: self.end(0.0))
+    command.reach_time_limit()
+    assert slurm.requeued == ["7"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "appends", "warns"), [("a", "0", False), ("t", "1", True), ("", "0", True), ("", "1", False)]
+)
+def test_an_output_file_that_a_requeue_would_empty_gets_a_warning(monkeypatch, caplog, mode, appends, warns):
+    monkeypatch.setenv("SLURM_OPEN_MODE", mode)
+    monkeypatch.setattr(requeue, "read_config", lambda: {"JobFileAppend": appends})
+    AllocationExecutor(requeue=True)._requeuer.warn_of_settings()
+    assert ("--open-mode=append" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("ranks", "warns"), [(1, True), (2, False)])
+def test_a_training_that_leaves_a_node_idle_gets_a_warning(slurm, tmp_path, caplog, ranks, warns):
+    slurm.node_lines = ["Nodes=n[1-2] CPU_IDs=0-7 Mem=16000 GRES="]
+    Command(tmp_path / "run", ranks=ranks, role="pretraining", tasks_per_node=1).start().reach_time_limit()
+    assert ("uses 1 of the 2 nodes" in caplog.text) == warns
+
+
+def test_other_executors_say_what_becomes_of_the_flag(caplog):
+    make_executor(PlacementOptions(executor="local", requeue=True))
+    make_executor(PlacementOptions(executor="slurm", requeue=True), only_look=True)
+    assert "has no effect with --executor local" in caplog.text
+    assert "--requeue is not needed" in caplog.text
+    with pytest.raises(ConfigError, match="--no-requeue is not possible"):
+        make_executor(PlacementOptions(executor="slurm", requeue=False), only_look=True)
+
+
+@pytest.mark.parametrize("given", [None, True])
+def test_the_flag_belongs_to_one_command(tmp_path, given):
+    save_placement(str(tmp_path), PlacementOptions(executor="allocation", requeue=True))
+    assert load_placement(str(tmp_path), PlacementOptions(requeue=given)).requeue is given
