@@ -67,19 +67,21 @@ def test_a_requeued_resume_does_not_go_back_again(monkeypatch):
     assert LEFT in tokenmill(f"{back} {LAUNCHER}", code=1)
 
 
-@pytest.mark.parametrize(
-    ("nodes", "flags", "tasks", "gpus", "megabytes"),
-    [
-        ([GPU_NODES], "", 8, 1, 4000),
-        ([GPU_NODES, "Nodes=n3 CPU_IDs=0-7 Mem=100 GRES="], "", 8, 1, 4000),
-        ([GPU_NODES.replace("16000", "0")], "", 8, 1, None),
-        ([GPU_NODES], "--nodes 1 --mem 8000", 4, 1, 2000),
-        ([GPU_NODES], "--gpus 2", 2, 1, 4000),
-        ([GPU_NODES], "--gpus-per-node 0 --ntasks-per-node 2", 4, 0, 8000),
-        ([CPU_NODES], "", 2, None, 16000),
-        ([GPU_NODES], "--fill-allocation false", None, None, None),
-    ],
-)
+SIZES = {
+    "gpus": ([GPU_NODES], "", 8, 1, 4000),
+    "a node without gpus": ([GPU_NODES, "Nodes=n3 CPU_IDs=0-7 Mem=100 GRES="], "", 8, 1, 4000),
+    "unmanaged memory": ([GPU_NODES.replace("16000", "0")], "", 8, 1, None),
+    "typed nodes and memory": ([GPU_NODES], "--nodes 1 --mem 8000", 4, 1, 2000),
+    "typed total": ([GPU_NODES], "--gpus 2", 2, 1, 4000),
+    "typed cpus": ([GPU_NODES], "--gpus-per-node 0 --ntasks-per-node 2", 4, 0, 8000),
+    "a job for cpus": ([GPU_NODES], "--set jobs.train.resources.gpus=0", 2, None, 16000),
+    "no gpus": ([CPU_NODES], "", 2, None, 16000),
+    "off": ([GPU_NODES], "--fill-allocation false", None, None, None),
+}
+
+
+@pytest.mark.slow_except("gpus", "no gpus")
+@pytest.mark.parametrize(("nodes", "flags", "tasks", "gpus", "megabytes"), SIZES.values(), ids=SIZES)
 def test_a_training_takes_the_size_of_the_allocation(slurm, nodes, flags, tasks, gpus, megabytes):
     slurm.node_lines = nodes
     printed = tokenmill(f"{build_command()} --batch-size 16 {FILLING} {flags}")
@@ -97,6 +99,7 @@ def test_resume_resizes_only_a_training_with_steps_to_do(slurm):
         assert "resources.tasks was" in tokenmill(f"resume run {FILLING} {flags}")
 
 
+@pytest.mark.slow
 def test_resume_keeps_the_size_of_a_run_that_would_start_again(slurm):
     slurm.node_lines = [CPU_NODES]
     tokenmill(f"{build_command()} --sweep train.seed=1,2 --set jobs.train.stop_at_step=2", code=None)

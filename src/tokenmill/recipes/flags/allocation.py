@@ -33,7 +33,11 @@ def choose_filling_flags(
     """
     megabytes = size.memory_bytes_per_node // _MEGABYTE  # 0 if SLURM does not manage memory
     gpu_counts = [count for name, count in counts.items() if name.startswith("gpus")]
-    uses_gpus = all(gpu_counts) and bool(gpu_counts or size.gpus_per_node)
+    if gpu_counts:
+        uses_gpus = all(gpu_counts)
+    else:  # `sbatch --exclusive` gives a job the GPUs of its nodes, even if it was started for their CPUs
+        is_for_cpus = all(read_mapping(job, "resources").get("gpus") == 0 for job in jobs)
+        uses_gpus = size.gpus_per_node > 0 and not is_for_cpus
     values = {"nodes": size.num_nodes, "mem": megabytes}
     if "gpus" in counts or "ntasks" in counts:
         note(f"--{FILL_FLAG} leaves the number of tasks to --gpus and --ntasks")
