@@ -21,6 +21,8 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.ledger import JobFolder
 
+pytestmark = pytest.mark.not_quick
+
 NO_PROGRESS = "has finished no shard and saved no new checkpoint"
 
 
@@ -85,13 +87,20 @@ def test_shards_of_an_earlier_allocation_are_no_progress(slurm, tmp_path, monkey
     assert slurm.requeued == []
 
 
+@pytest.mark.parametrize("role", ["pretraining", ""])
 @pytest.mark.parametrize("is_complete", [True, False])
-def test_only_a_new_and_complete_checkpoint_is_progress(slurm, tmp_path, is_complete):
-    command = Command(tmp_path / "run", ranks=1)
+def test_only_a_new_and_complete_checkpoint_is_progress(slurm, tmp_path, is_complete, role):
+    command = Command(tmp_path / "run", ranks=1, role=role)
     command.save(2)
     command.start().save(4, is_complete=is_complete)
     assert (NO_PROGRESS in command.reach_time_limit()) != is_complete
     assert bool(slurm.requeued) == is_complete
+
+
+def test_the_metrics_of_a_training_are_no_progress(slurm, tmp_path):
+    command = Command(tmp_path / "run", ranks=1, role="pretraining").start()
+    Path(command.folder.at("progress", "metrics")).mkdir(parents=True)
+    assert NO_PROGRESS in command.reach_time_limit()
 
 
 def test_a_script_is_requeued_until_its_restarts_are_used_up(slurm, tmp_path):
@@ -126,6 +135,12 @@ def test_a_refusal_is_reported_and_a_silent_controller_is_asked_again(slurm, tmp
     slurm.errors = [SubmissionError("silent", tag="no_answer"), SubmissionError("failed", got="disabled")]
     command = Command(tmp_path / "run", ranks=1, role="script").start()
     assert "SLURM has not requeued it: disabled" in command.reach_time_limit()
+
+
+def test_a_cancelled_run_is_not_requeued(slurm, tmp_path, monkeypatch):
+    command = Command(tmp_path / "run", ranks=1, role="script").start()
+    monkeypatch.setattr(JobFolder, "is_cancelled", lambda _: True)
+    assert "has been cancelled" in command.reach_time_limit()
 
 
 def test_a_preempted_job_needs_no_progress(slurm, tmp_path):

@@ -30,6 +30,10 @@ def explain_fixed_size(recipe: Recipe, run_url: str, named: Sequence[str]) -> st
         return "the run has not saved its command"
     if recipe.budget or any(job.kind.role == "size" for job in recipe.jobs):
         return "the size of its model depends on its hardware"
+    return _explain_fixed_jobs(recipe, run_url, named)
+
+
+def _explain_fixed_jobs(recipe: Recipe, run_url: str, named: Sequence[str]) -> str:
     if any(job.partner for job in recipe.jobs):
         return "its training shares the allocation with other jobs"
     trainings = {job.name for job in recipe.jobs if job.kind.is_training}

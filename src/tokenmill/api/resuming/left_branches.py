@@ -52,8 +52,8 @@ def check_branches(recipe: Recipe, run_url: str, request: Resumption | None) -> 
             "this command would leave the current branch of the training",
             where=f"job {name}",
             expected=f"the options of the current branch, which `resume` began after step {step:,}",
-            got=f"other options, such as those of an earlier branch; `tokenmill status {shlex.quote(run_url)} --checkpoints` "
-            "lists the changes",
+            got="other options, such as those of an earlier branch; "
+            f"`tokenmill status {shlex.quote(run_url)} --checkpoints` lists the changes",
             fix=f"to continue the current branch, submit resume.sbatch or `{resume}`; "
             "to leave it, add --no-requeue to this command, or choose another --run-dir",
         )

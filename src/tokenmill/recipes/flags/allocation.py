@@ -1,6 +1,6 @@
-"""``--fill-allocation``: the flags of sbatch that stand for the size of the present allocation.
+"""``--fill-allocation``: the flags of sbatch that give the size of the present allocation.
 
-On 4 nodes with 8 GPUs and 400G each, it stands for ``--nodes 4 --gpus-per-node 8 --mem 400G``.
+On 4 nodes with 8 GPUs and 400G each, it means ``--nodes 4 --gpus-per-node 8 --mem 400G``.
 """
 
 import math

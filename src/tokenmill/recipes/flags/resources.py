@@ -100,7 +100,7 @@ def _fill_allocation(
     nodes: NodeFacts,
     note: Callable[[str], object],
 ) -> dict[str, TypedFlag]:
-    """Return the flags with those that ``--fill-allocation`` stands for in its place. Typed flags prevail."""
+    """Replace ``--fill-allocation`` by the flags that it means. Typed flags prevail."""
     typed = {name: flag for name, flag in flags.items() if name != FILL_FLAG}
     if nodes.allocation is None:
         return typed

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from tokenmill import storage
+from tokenmill.checkpoint.index import list_steps
 from tokenmill.executors.attempt import list_saved_progress
 from tokenmill.html.units import counted
 from tokenmill.run_folder.ledger import JobFolder
@@ -16,7 +17,7 @@ class _Baseline:
 
     folder: JobFolder
     num_done: int
-    saved: list[str]
+    saved: set[str]
 
 
 class AllocationProgress:
@@ -34,7 +35,7 @@ class AllocationProgress:
         """Remember the saved work of a job, unless the job has been launched before."""
         if folder_url not in self._baselines:
             folder = JobFolder(folder_url)  # not the driver's own object, since another thread reads this one
-            self._baselines[folder_url] = _Baseline(folder, len(folder.done()), list_saved_progress(folder))
+            self._baselines[folder_url] = _Baseline(folder, len(folder.done()), _list_saved(folder))
 
     def describe(self) -> str:
         """Return a clause such as "job train has saved a checkpoint"; empty if there is no progress."""
@@ -54,7 +55,7 @@ class AllocationProgress:
             # Nothing shows whether a script saves, so only its limit of restarts ends the requeues.
             has_restart = self._count_starts(folder) < folder.job.resources.max_lost
             return "was still running its script" if has_restart and not folder.quarantined() else ""
-        if folder.job.layout == "gang" and list_saved_progress(folder) != baseline.saved:
+        if _list_saved(folder) - baseline.saved:
             return "has saved a checkpoint"
         return ""
 
@@ -80,3 +81,10 @@ class AllocationProgress:
     def _list_unfinished(self) -> list[JobFolder]:
         folders = [baseline.folder for baseline in list(self._baselines.values())]
         return [folder for folder in folders if not folder.manifest()]
+
+
+def _list_saved(folder: JobFolder) -> set[str]:
+    """Return names for the newest states from which a gang can continue."""
+    if folder.job.kind.is_training:  # its metrics are in the same folder, and are written without a save
+        return {str(step) for step in list_steps(folder.at("progress"))}
+    return set(list_saved_progress(folder)) if folder.job.layout == "gang" else set()

@@ -35,7 +35,7 @@ _log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True)
-class Refusal:
+class RequeueRefusal:
     """The reason why a job is not requeued, and what its user can change."""
 
     reason: str
@@ -55,7 +55,7 @@ class Requeuer:
         self._first_fields = self._read_job()
         self._lock = threading.Lock()
         self._is_requeued = False
-        self._final_refusal: Refusal | None = None
+        self._final_refusal: RequeueRefusal | None = None
         self._timer_stop: threading.Event | None = None
 
     def _read_job(self) -> dict[str, str]:
@@ -103,14 +103,14 @@ class Requeuer:
         started = re.sub(r"\W", "", self._first_fields.get("StartTime", ""))
         return Path(tempfile.gettempdir(), f"tokenmill-progress-{os.getuid()}-{self._held.job_id}-{started}")
 
-    def requeue(self) -> Refusal:
+    def requeue(self) -> RequeueRefusal:
         """Requeue the job and wait until SLURM ends this process, or else return why that is not done."""
         if refusal := self._try_requeue():
             return refusal
         time.sleep(_SIGTERM_SECONDS)
-        return Refusal("it is requeued, but SLURM has not ended its present start")
+        return RequeueRefusal("it is requeued, but SLURM has not ended its present start")
 
-    def _try_requeue(self) -> Refusal | None:
+    def _try_requeue(self) -> RequeueRefusal | None:
         """Return None if the job is requeued. A controller that does not answer is asked again."""
         deadline = time.monotonic() + ANSWER_SECONDS
         with self._lock:
@@ -118,21 +118,25 @@ class Requeuer:
                 try:
                     return self._ask_slurm()
                 except SubmissionError as error:
-                    if error.tag != "no_answer" or time.monotonic() > deadline:
-                        self._final_refusal = Refusal(f"SLURM has not requeued it: {error.got or error.what}")
-                time.sleep(_PAUSE_SECONDS)
+                    self._note_failure(error, deadline)
             return self._final_refusal
 
-    def _ask_slurm(self) -> Refusal | None:
+    def _note_failure(self, error: SubmissionError, deadline: float) -> None:
+        if error.tag == "no_answer" and time.monotonic() < deadline:
+            time.sleep(_PAUSE_SECONDS)
+        else:
+            self._final_refusal = RequeueRefusal(f"SLURM has not requeued it: {error.got or error.what}")
+
+    def _ask_slurm(self) -> RequeueRefusal | None:
         # `scontrol requeue` would also revive a job that its user has just cancelled.
         fields = self._read_job()
         if fields.get("Restarts") != self._first_fields.get("Restarts"):
             self._is_requeued = True  # by SLURM, by the user, or by a request whose answer was lost
             return None
         if fields.get("JobState") != "RUNNING" or self.progress.is_cancelled():
-            return Refusal("it is not requeued, since it has been cancelled or has ended")
+            return RequeueRefusal("it is not requeued, since it has been cancelled or has ended")
         if refusal := _find_prohibition(fields):
-            return Refusal(f"it is not requeued, since {refusal.reason}", refusal.fix)
+            return RequeueRefusal(f"it is not requeued, since {refusal.reason}", refusal.fix)
         cause = self._find_cause(is_preempted=fields.get("PreemptTime", "None") != "None")
         if not cause:
             return self._explain_missing_progress()
@@ -151,27 +155,29 @@ class Requeuer:
         # In its grace time a preempted job still runs. If it exited now, it would count as failed.
         return "it was preempted" if is_preempted else ""
 
-    def _explain_missing_progress(self) -> Refusal:
+    def _explain_missing_progress(self) -> RequeueRefusal:
         if folder := self.progress.find_exhausted_script():
             name = folder.job.name
-            return Refusal(
+            return RequeueRefusal(
                 f"it is not requeued, since the script of job {name} has used up its restarts "
                 f"({folder.job.resources.max_lost - 1})",
                 "check that the script resumes from its checkpoint; then give sbatch a longer --time, or "
                 f"allow more restarts with --max-restarts of `submit` or with jobs.{name}.resources.max_lost",
             )
-        return Refusal(
+        return RequeueRefusal(
             "it is not requeued, since it has finished no shard and saved no new checkpoint",
             "give sbatch a longer --time, make the shards smaller, or save more often with --save-steps",
         )
 
 
-def _find_prohibition(fields: dict[str, str]) -> Refusal | None:
+def _find_prohibition(fields: dict[str, str]) -> RequeueRefusal | None:
     """Return why SLURM does not requeue a job with these fields of ``scontrol show job``."""
     if fields.get("BatchFlag") == "0":
-        return Refusal("SLURM requeues only batch jobs", "submit the command with sbatch, not salloc or srun")
+        return RequeueRefusal(
+            "SLURM requeues only batch jobs", "submit the command with sbatch, not salloc or srun"
+        )
     if fields.get("Requeue") == "0":
-        return Refusal(
+        return RequeueRefusal(
             "the job's options or the cluster forbid a requeue (Requeue=0)",
             "submit with `sbatch --requeue`; if the cluster does not allow that, "
             "queue several copies with `sbatch --dependency=singleton`",
