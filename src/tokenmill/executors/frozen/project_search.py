@@ -68,7 +68,7 @@ class ProjectSearch:
 
     Args:
         takes_private: also take the files and folders that only their owner can read, as with umask 077.
-        run_folder: it is left out, even before it looks like a run.
+        run_folder: it is left out, even before it has the files of a run.
 
     Attributes:
         files: path -> status of each file that was found. A path keeps the symbolic links that lead to it.
