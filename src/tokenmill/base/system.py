@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import time
+from typing import NamedTuple
 
 __all__: list[str] = []
 
@@ -27,6 +28,9 @@ LOOKUP_FLAG = getattr(os, "O_PATH", os.O_RDONLY)
 """``O_PATH`` needs no permission to list a folder, and sends no open request to a file server."""
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_PF_FORKNOEXEC = 0x40
+"""The flag in ``/proc/PID/stat`` of a process that has forked, and has not called exec."""
 _RLIMIT_LOCKS = 10
 _F_GETPATH = 50
 _MAX_PATH_BYTES = 1024
@@ -241,6 +245,56 @@ def list_processes() -> list[int]:
     """Return the ids of the visible processes of Linux; none on macOS."""
     names = os.listdir("/proc") if os.path.isdir("/proc") else []
     return [int(name) for name in names if name.isdigit()]
+
+
+class ProcessFacts(NamedTuple):
+    """The place of a running process among the others."""
+
+    parent: int
+    group: int
+    session: int
+    is_fork: bool
+    """Whether it still runs a copy of its parent's program, as the workers of a DataLoader do."""
+
+
+def describe_processes() -> dict[int, ProcessFacts]:
+    """Return the visible processes by their ids, without zombies."""
+    if IS_MACOS:
+        return _describe_macos_processes()
+    processes = {}
+    for pid in list_processes():
+        fields = _read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
+        if fields and fields[0] not in "ZX":
+            is_fork = bool(int(fields[6]) & _PF_FORKNOEXEC)
+            processes[pid] = ProcessFacts(int(fields[1]), int(fields[2]), int(fields[3]), is_fork)
+    return processes
+
+
+def _describe_macos_processes() -> dict[int, ProcessFacts]:
+    """No process counts as a fork, since Python on macOS starts its workers with exec."""
+    import psutil
+
+    processes = {}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error, OSError):
+            process = psutil.Process(pid)
+            if process.status() != psutil.STATUS_ZOMBIE:
+                processes[pid] = ProcessFacts(process.ppid(), os.getpgid(pid), os.getsid(pid), is_fork=False)
+    return processes
+
+
+def adopt_orphans(*, is_on: bool) -> None:
+    """Make this process of Linux, in place of init, the parent of descendants that lose their own."""
+    import ctypes
+
+    if not IS_MACOS:
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(is_on))
+
+
+def is_signal_pending(pid: int, number: int) -> bool:
+    """Return whether a process of Linux has been sent a signal that it blocks."""
+    mask = _read_field(f"/proc/{pid}/status", "ShdPnd")
+    return bool(int(mask or "0", 16) >> (number - 1) & 1)
 
 
 def set_process_name(name: str) -> None:

@@ -8,7 +8,8 @@ A shard with a failed item fails, after it has saved its other results. So ``sta
 ``resume`` runs only that item. ``tokenmill.api.mapping`` makes the run.
 
 ``script`` is the entry of ``tokenmill submit``. It starts its command as a map does, with ``shell_process``.
-``stopping`` has the one rule by which a stop reaches functions, commands and scripts.
+``stopping`` has the one rule by which a stop reaches functions, commands and scripts, and ``process_tree``
+finds the processes of a script that get it. ``launcher_hook`` keeps torchrun from ending workers that save.
 """
 
 __all__: list[str] = []

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.scripts import list_words
+from tokenmill.mapping.launcher_hook import ACCELERATE_NAMES, TORCHRUN_NAMES
 
 __all__: list[str] = []
 
@@ -28,9 +29,9 @@ def _split_launcher(words: Sequence[str]) -> tuple[str, Sequence[str]]:
         name = os.path.basename(word)
         if at and words[at - 1].startswith("--") and "=" not in words[at - 1]:
             continue  # the value of an option, as in --out runs/torchrun
-        if name in (TORCHRUN, "torch.distributed.run", "torch.distributed.launch") and "=" not in word:
+        if name in TORCHRUN_NAMES and "=" not in word:
             return TORCHRUN, words[at + 1 :]
-        if name in ("accelerate-launch", "accelerate.commands.launch"):
+        if name in ACCELERATE_NAMES:
             return ACCELERATE, words[at + 1 :]
         if name == "accelerate" and "launch" in words[at + 1 : at + 2]:
             return ACCELERATE, words[at + 2 :]

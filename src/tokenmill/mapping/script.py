@@ -7,7 +7,9 @@
 No rank leaves before all commands have ended, since srun would then kill those that are still saving.
 """
 
+import contextlib
 import itertools
+import math
 import os
 import shlex
 import signal
@@ -24,9 +26,10 @@ from tokenmill.mapping.launchers import (
     find_launcher,
     list_torchrun_defaults,
 )
+from tokenmill.mapping.process_tree import ProcessTree, tracking_processes
 from tokenmill.mapping.rank_variables import find_rank_variables
 from tokenmill.mapping.script_output import ScriptOutput
-from tokenmill.mapping.shell_process import ShellProcess, start_script
+from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
 from tokenmill.mapping.signals import describe_exit, ignore_early_notice, starting_user_code
 from tokenmill.mapping.stopping import StopRelay
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -39,6 +42,7 @@ EXIT_CODE_KEY = "command_exit_code"
 """Key in the record of the rank whose command failed first; the value is as in a shell."""
 _POLL_SECONDS = 0.1
 _PEER_POLL_SECONDS = 5.0
+_TREE_POLL_SECONDS = 0.5
 _SIGNAL_SECONDS = 0.3
 """SLURM signals the processes one after the other, so a command may end before its worker knows why."""
 _TERMINATION_SECONDS = 30.0
@@ -81,18 +85,15 @@ def run(config: ScriptConfig, task: Task) -> None:
     environment = _build_environment(config, task)
     command = add_accelerate_options(config.command, environment, task.job.resources.gpus)
     output = ScriptOutput(task, is_on_first_node=environment["GROUP_RANK"] == "0")
-    rank = _Rank(task)
     notice = task.job.resources.notice.number
     script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
-    starting = start_script(script, config.working_dir, environment, (output.add, output.add))
-    with starting_user_code(starting, notice) as shell:
-        try:
+    has_launcher = bool(find_launcher(config.command, config.working_dir))
+    with tracking_processes(notice, has_launcher=has_launcher) as tree:
+        rank = _Rank(task, tree)
+        sinks = (output.add, output.add)
+        starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks, tree.tag)
+        with starting_user_code(starting, notice) as shell, contextlib.closing(output):
             code = rank.follow(shell)
-        except GangError:
-            rank.terminate(shell)
-            raise
-        finally:
-            output.close()
     rank.finish(code, output.tail)
 
 
@@ -131,40 +132,71 @@ def _count_restarts(task: Task) -> int:
 class _Rank:
     """Follows the command of one rank, and agrees with the other ranks on the outcome."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task, tree: ProcessTree) -> None:
         self._task = task
+        self._tree = tree
         self._relay = StopRelay(task)
         self._is_stopped = False
+        self._polled_at = -math.inf
 
     def follow(self, shell: ShellProcess) -> int:
-        """Pass output and signals on until the command ends, and return its exit code."""
+        """Pass output and signals on until the command ends, and return its exit code.
+
+        Raises:
+            GangError: the command of another rank has failed. This one has then had time to save.
+        """
+        self._tree.root = shell.process.pid
+        has_succeeded = False
+        try:
+            code = self._wait_for_exit(shell)
+            if self._is_stopped:  # a signal ends bash at once, while its program may still save
+                self._wait_for_descendants(shell, self._find_save_seconds())
+            has_succeeded = code == 0 and not self._is_stopped
+        except GangError:
+            self._relay.schedule_sigterm()
+            self._wait_for_descendants(shell, _TERMINATION_SECONDS)
+            raise
+        finally:
+            if not has_succeeded:  # they would run beside the next attempt
+                self._tree.kill()
+            # As under sbatch, a program in the background does not keep the job alive.
+            for _ in range(_MAX_LAST_READS):
+                shell.copy_output(0)
+        return code
+
+    def _wait_for_exit(self, shell: ShellProcess) -> int:
         checked_at = time.monotonic()
         while shell.process.poll() is None:
             self._relay_once(shell)
             self._note_stop()
+            if self._is_stopped:
+                self._poll_tree()
             if time.monotonic() > checked_at + _PEER_POLL_SECONDS:
                 checked_at = time.monotonic()
+                self._tree.reap_orphans()
                 self._check_peers()
         code = shell.process.returncode
         if code:  # at once, since the other commands will soon fail for the loss of this one
             self._task.publish("first-exit", {"rank": self._task.rank})
         time.sleep(_SIGNAL_SECONDS)
         self._note_stop()
-        if self._is_stopped:
-            shell.wait_for_saving()
-        # As under sbatch, a program in the background does not keep the job alive.
-        for _ in range(_MAX_LAST_READS):
-            shell.copy_output(0)
         return code
 
-    def terminate(self, shell: ShellProcess) -> None:
-        """End the command after the failure of another rank, and give it time to save."""
-        self._relay.schedule_sigterm()
-        deadline = time.monotonic() + _TERMINATION_SECONDS
-        while time.monotonic() < deadline and (shell.process.poll() is None or shell.has_open_output):
+    def _find_save_seconds(self) -> float:
+        """A script that has asked for an early notice may use all the time until its limit."""
+        return self._task.job.resources.notice.seconds + MAX_SAVE_SECONDS
+
+    def _wait_for_descendants(self, shell: ShellProcess, timeout_seconds: float) -> None:
+        deadline = time.monotonic() + timeout_seconds
+        while time.monotonic() < deadline and self._poll_tree():
             self._relay_once(shell)
-        for _ in range(_MAX_LAST_READS):
-            shell.copy_output(0)
+
+    def _poll_tree(self) -> bool:
+        """Return False once no process is left. The search reads all processes of the node, so it is rare."""
+        if time.monotonic() < self._polled_at + _TREE_POLL_SECONDS:
+            return True
+        self._polled_at = time.monotonic()
+        return self._tree.continue_stop()
 
     def finish(self, code: int, tail: str) -> None:
         """Return if all commands have succeeded, and else raise the reason."""
@@ -182,9 +214,11 @@ class _Rank:
 
     def _relay_once(self, shell: ShellProcess) -> None:
         shell.copy_output(_POLL_SECONDS)
+        if self._task.stop_requested():
+            self._tree.announce_stop()
         for number in self._relay.take_due():
             self._task.log.info("the command gets %s", signal.Signals(number).name)
-            shell.send_signal(number)
+            self._tree.send_signal(number)
 
     def _note_stop(self) -> None:
         task = self._task

@@ -2,11 +2,14 @@
 
                                   code without --signal    code with --signal SIG
     SLURM's early notice          nothing                  SIG
-    SLURM's SIGTERM               SIGTERM, from SLURM      the same, and SIG if it has not had that yet
+    SLURM's SIGTERM               SIGTERM                  the same, and SIG if it has not had that yet
     a stop without a scheduler    SIGTERM                  SIG, and SIGTERM a little later
     another rank has failed       SIGTERM                  SIGTERM, perhaps after SIG
 
 Code that one of these signals has reached may return half of its work, so it starts again.
+
+For many programs a second signal means not to save. So a signal that SLURM has sent to the code is not sent
+again; ``witness`` finds out whether it has.
 """
 
 import math
@@ -16,6 +19,7 @@ import time
 from tokenmill.base.environment import variable
 from tokenmill.executors.launch import is_queued
 from tokenmill.executors.stop import find_process_stop
+from tokenmill.mapping.witness import find_witness
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import open_job_folder
 
@@ -29,6 +33,8 @@ _SRUN_SECONDS = 10.0
 """Time in which srun notices a failed rank, and sends SIGTERM to all processes itself."""
 _LATE_SECONDS = 150.0
 """SLURM may send its notice a minute early (sbatch(1)), and checks time limits only now and then."""
+_WITNESS_SECONDS = 1.0
+"""SLURM signals one process after the other, so the witness may get a signal later than the worker."""
 
 
 class StopRelay:
@@ -36,11 +42,15 @@ class StopRelay:
 
     def __init__(self, task: Task) -> None:
         self._task = task
+        self._witness = find_witness()
         self._is_stopping = False
         self._has_signalled = False
         self._has_sent_sigterm = False
-        self._leaves_sigterm_to_srun = False
+        self._has_noted_sigterm = False
         self._sigterm_at = math.inf
+        """The time at which the code gets SIGTERM from us, whatever SLURM has sent."""
+        self._unless_from_slurm: dict[int, float] = {}
+        """By signal, the time at which the code gets it from us if SLURM has not sent it."""
 
     @property
     def has_reached(self) -> bool:
@@ -52,14 +62,21 @@ class StopRelay:
 
     def take_due(self) -> list[int]:
         """Return the signals that the caller must send now."""
-        due = []
         if not self._is_stopping and self._task.stop_requested():
             self._is_stopping = True
-            due = self._begin_stop()
-        if time.monotonic() >= self._sigterm_at:
+            self._begin_stop()
+        if self._is_stopping and not self._has_noted_sigterm:
+            self._note_sigterm_of_slurm()
+        due = []
+        now = time.monotonic()
+        for number, send_at in list(self._unless_from_slurm.items()):
+            if now >= send_at:
+                del self._unless_from_slurm[number]
+                if not (self._witness and self._witness.has_received(number)):
+                    due.append(number)
+        if now >= self._sigterm_at:
             self._sigterm_at = math.inf
-            if not (self._leaves_sigterm_to_srun and _has_come_from_slurm(signal.SIGTERM)):
-                due.append(signal.SIGTERM)
+            due.append(signal.SIGTERM)
         if signal.SIGTERM in due:
             self._has_sent_sigterm = True
         if due:
@@ -71,33 +88,52 @@ class StopRelay:
         self._is_stopping = True
         if self._has_sent_sigterm:
             return
-        folder = open_job_folder(self._task)
-        launches = folder.launch_order()[-1:]
-        self._leaves_sigterm_to_srun = any(is_queued(folder, launch) for launch in launches)
-        self._sigterm_at = time.monotonic() + (_SRUN_SECONDS if self._leaves_sigterm_to_srun else 0)
+        self._sigterm_at = math.inf
+        self._send_unless_from_slurm(signal.SIGTERM, _SRUN_SECONDS if self._has_scheduler() else 0)
 
-    def _begin_stop(self) -> list[int]:
+    def _begin_stop(self) -> None:
         job = self._task.job
         notice = job.resources.notice.number
         stop = find_process_stop()
-        folder = open_job_folder(self._task)
-        launches = folder.launch_order()[-1:]
-        has_scheduler = any(is_queued(folder, launch) for launch in launches)
-        is_in_allocation = any(folder.intent(launch).get("executor") == "allocation" for launch in launches)
+        has_scheduler = self._has_scheduler()
+        is_in_allocation = self._is_in_allocation()
         if job.layout == "gang" and has_scheduler and not is_in_allocation:
             # No SIGTERM follows if the supervisor has only stopped the ranks, as it does to replace a node.
             self._sigterm_at = time.monotonic() + stop.margin_seconds + _LATE_SECONDS
         elif job.layout == "gang" or not (has_scheduler or is_in_allocation):
             self._sigterm_at = time.monotonic() + (_SAVE_SECONDS[job.layout] if notice else 0)
-        if (has_scheduler or is_in_allocation) and _has_come_from_slurm(notice):
-            return []
-        return [notice] if notice else []
+        if not (has_scheduler or is_in_allocation):
+            self._has_noted_sigterm = True  # it has its time above
+        if notice:
+            may_come_from_slurm = self._witness and _is_being_sent(notice)
+            self._send_unless_from_slurm(notice, _WITNESS_SECONDS if may_come_from_slurm else 0)
+
+    def _note_sigterm_of_slurm(self) -> None:
+        """Pass on the SIGTERM of a time limit or a preemption, if SLURM sends it only to the worker."""
+        if signal.SIGTERM in find_process_stop().signals and not self._has_sent_sigterm:
+            self._has_noted_sigterm = True
+            self._sigterm_at = math.inf
+            self._send_unless_from_slurm(signal.SIGTERM, _WITNESS_SECONDS)
+
+    def _send_unless_from_slurm(self, number: int, delay_seconds: float) -> None:
+        send_at = time.monotonic() + delay_seconds
+        self._unless_from_slurm[number] = min(send_at, self._unless_from_slurm.get(number, math.inf))
+
+    def _has_scheduler(self) -> bool:
+        folder = open_job_folder(self._task)
+        return any(is_queued(folder, launch) for launch in folder.launch_order()[-1:])
+
+    def _is_in_allocation(self) -> bool:
+        folder = open_job_folder(self._task)
+        launches = folder.launch_order()[-1:]
+        return any(folder.intent(launch).get("executor") == "allocation" for launch in launches)
 
 
-def _has_come_from_slurm(number: int) -> bool:
-    """SLURM signals every process of a step, and for many programs a second signal means not to save."""
+def _is_being_sent(number: int) -> bool:
+    """Return whether SLURM may be sending a signal to all processes of the task at this moment."""
     received = find_process_stop().signals
-    if number == signal.SIGUSR1 and variable("SLURM_STEP_ID"):
-        is_shielded = signal.getsignal(number) == signal.SIG_IGN  # its pool has passed the notice on
-        return number in received or (is_shielded and signal.SIGTERM not in received)
-    return number == signal.SIGTERM and number in received
+    if number != signal.SIGUSR1:
+        return number in received
+    # A worker of a pool ignores SIGUSR1, and learns of the notice from its pool.
+    is_notified = number in received or signal.SIGTERM not in received
+    return is_notified and bool(variable("SLURM_STEP_ID"))
