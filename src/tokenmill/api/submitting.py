@@ -6,7 +6,7 @@ import re
 import shlex
 import shutil
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 import yaml
@@ -21,24 +21,31 @@ from tokenmill.api.saved_command import SavedCommand
 from tokenmill.api.script_changes import JOB, choose_repetition
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
+from tokenmill.mapping.restarts import check_takes_arguments, count_starts
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
 _MEMORY_BYTES_PER_GPU = 16 << 30  # the usual default is less than torch and CUDA need
+_EXECUTORS_WITHOUT_RANKS = ("local", "processes", "torchrun")
+"""Their tasks have no variables of SLURM or MPI from which a script could read its rank."""
 
 
 def load_script(
-    command: Sequence[str],
+    command: Sequence[str] | ScriptConfig,
     run_dir: str,
     placement: PlacementOptions,
     flags: Sequence[TypedFlag],
@@ -53,14 +60,15 @@ def load_script(
     Raises:
         ConfigError: the command or a flag is wrong, or the folder holds another kind of run.
     """
-    values = ScriptConfig(command=tuple(command))
+    values = command if isinstance(command, ScriptConfig) else ScriptConfig(command=tuple(command))
     _check_program(values.command, placement)
-    run_dir = run_dir or name_run(command)
+    run_dir = run_dir or name_run(values.command)
     values = replace(values, repetition=choose_repetition(values, run_dir, placement, again=again))
+    values = _continue_last_job(values, run_dir)
     job = {
         "entry": entry_name(script.run),
         "layout": "gang",
-        "config": escape_references(asdict(values) | {"command": list(command)}),
+        "config": escape_references(plain(values)),
         "resources": {"tasks": 1, "max_lost": MAX_RESTARTS + 1},
     }
     text = yaml.safe_dump({"name": JOB, "jobs": {JOB: job}}, default_style='"')
@@ -69,8 +77,7 @@ def load_script(
     complete = _complete_flags(values, flags)
     full = (*resolve_flags(parsed, complete, placement, own=(), is_plan=False, later=later), *later)
     recipe = recipe_of_values(parsed, full)
-    resources = recipe.jobs[0].resources
-    check_launcher(command, values.working_dir, resources.tasks, resources.tasks_per_node)
+    _check_script(values, recipe.jobs[0].resources, placement)
     file = storage.join(storage.absolute(run_dir), "code", "recipe.yaml")
     return RecipeRun(
         recipe=recipe,
@@ -95,6 +102,38 @@ def name_run(command: Sequence[str]) -> str:
     name = re.sub(r"[^\w.-]", "_", Path(program).stem)[-40:]
     digest = hashlib.sha256(os.fsencode(shlex.join(command))).hexdigest()
     return f"runs/{name}-{digest[:8]}"
+
+
+def _continue_last_job(values: ScriptConfig, run_dir: str) -> ScriptConfig:
+    """Return the config with which a command remains the same training, whatever its options are now.
+
+    A new --on-restart makes another job. Its first start must count as a restart, or the script would begin
+    from nothing and overwrite its checkpoint. A command that has finished keeps its job.
+    """
+    if not is_run(run_dir):
+        return values
+    last = folders_of(run_dir)[JOB]
+    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url)
+    if earlier != values:  # this compares only the command, its folder and the repetition
+        return values
+    has_same_options = plain(replace(earlier, num_earlier_starts=0)) == plain(values)
+    if has_same_options or last.manifest() is not None:
+        return earlier
+    return replace(values, num_earlier_starts=earlier.num_earlier_starts + count_starts(last))
+
+
+def _check_script(values: ScriptConfig, resources: Resources, placement: PlacementOptions) -> None:
+    """Refuse options that cannot have their effect on the nodes."""
+    check_launcher(values.command, values.working_dir, resources.tasks, resources.tasks_per_node)
+    if values.on_restart:
+        check_takes_arguments(values.command, values.working_dir)
+    if values.torchrun_variables is not False or resources.tasks == 1:
+        return
+    if make_executor(placement, only_look=True).name in _EXECUTORS_WITHOUT_RANKS:
+        raise ConfigError(
+            f"without SLURM and torchrun's variables, the {resources.tasks} tasks would have no ranks",
+            fix="leave --no-torchrun-variables out, or use one task",
+        )
 
 
 def _check_program(command: Sequence[str], placement: PlacementOptions) -> None:

@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -23,8 +23,10 @@ from tokenmill.cli.command import Output, SetOption, command, print_json_error, 
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.recipe_flags import RecipeCommand, current_line
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.errors import JobError
-from tokenmill.mapping.script import EXIT_CODE_KEY
+from tokenmill.errors import ConfigError, JobError
+from tokenmill.mapping.launchers import find_launcher
+from tokenmill.mapping.lightning import imports_lightning
+from tokenmill.mapping.script import EXIT_CODE_KEY, ScriptConfig
 from tokenmill.mapping.script_output import locate_output
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS
@@ -48,6 +50,31 @@ class _Options:
     max_restarts: Annotated[
         int, typer.Option(min=0, metavar="N", help="Restarts on a cluster, after which the run fails.")
     ] = MAX_RESTARTS
+    on_restart: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--on-restart",
+            metavar="ARGS",
+            help="Arguments that a restart appends to the command, such as '--resume last'.",
+        ),
+    ] = None
+    checkpoint: Annotated[
+        str,
+        typer.Option(
+            "--checkpoint",
+            metavar="PATH",
+            help="A path or a glob. A restart gets the arguments of --on-restart only if it exists.",
+        ),
+    ] = ""
+    torchrun_variables: Annotated[
+        bool | None,
+        typer.Option(
+            "--torchrun-variables/--no-torchrun-variables",
+            help="Set RANK and torchrun's other variables. By default they are set, "
+            "but a script that imports Lightning finds SLURM.",
+            show_default=False,
+        ),
+    ] = None
     again: Annotated[bool, typer.Option("--again", help="Run a command that has finished before.")] = False
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the batch script, and stop.")] = False
@@ -88,7 +115,8 @@ def submit(
     """Run your own script on one or more nodes, with torchrun's variables, and wait for its end.
 
     The script runs once for each GPU or task. It starts again after a time limit, a preemption or a lost
-    node, so it should resume from its own checkpoint. The exit code is that of the script.
+    node, so it must resume from its own checkpoint. $TOKENMILL_RESTART_COUNT counts the restarts. The exit
+    code is that of the script.
 
     `tokenmill submit RECIPE`, without a command, means `tokenmill run RECIPE --detach`.
     """
@@ -99,9 +127,17 @@ def submit(
     num_starts = options.max_restarts + 1
     limits = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
     overrides = [limits, *(options.overrides or ())]
-    run = load_script(words, run_dir, placement, line.flags, overrides, again=options.again)
+    script = ScriptConfig(
+        command=tuple(words),
+        on_restart=_split_arguments(options.on_restart or ()),
+        checkpoint=options.checkpoint,
+        torchrun_variables=options.torchrun_variables,
+    )
+    run = load_script(script, run_dir, placement, line.flags, overrides, again=options.again)
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if manner.dry_run:
+        if not output.quiet:
+            _announce_restarts(run, script, placement)
         start_script(run, manner, placement, notifying, output)
         return
     folder = lay_out(run.recipe, storage.absolute(run_dir))[JOB].folder
@@ -115,7 +151,7 @@ def submit(
     elif folder.launch_order():
         print_warning(f"This CONTINUES the run {run_dir}, and starts no second copy of it. {_SWEEP_HINT}")
     if not (output.quiet or has_manifest(folder.url)):
-        _announce(run, placement, file)
+        _announce(run, script, placement, file)
     try:
         with contextlib.nullcontext() if output.quiet or output.json else _printing_new_output(file):
             start_script(run, manner, placement, notifying, output_of_function(quiet=True))
@@ -127,14 +163,54 @@ def submit(
     output.show({"run": run_dir, "output": file}, lambda: None, run_dir)
 
 
-def _announce(run: RecipeRun, placement: PlacementOptions, file: str) -> None:
+def _split_arguments(texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the words of each --on-restart, which are separated and quoted as in a shell."""
+    words = []
+    for text in texts:
+        fix = "--on-restart '--resume last'"
+        try:
+            own_words = shlex.split(text)
+        except ValueError as error:
+            raise ConfigError(str(error).lower(), where="--on-restart", got=text, fix=fix) from None
+        if not own_words:
+            raise ConfigError("there are no arguments", where="--on-restart", fix=fix)
+        words += own_words
+    return tuple(words)
+
+
+def _announce(run: RecipeRun, script: ScriptConfig, placement: PlacementOptions, file: str) -> None:
     resources = run.recipe.jobs[0].resources
     print_warning(f"run folder: {run.run_dir}; tasks: {resources.tasks}; output: {file}")
+    _announce_restarts(run, script, placement)
     if uses_sbatch(placement):
-        print_warning(
-            f"time limit: {resources.time_seconds / 60:g} min, after which the command starts again. "
-            f"To see it in the queue: tokenmill status {shlex.quote(run.run_dir)}"
-        )
+        print_warning(f"To see it in the queue: tokenmill status {shlex.quote(run.run_dir)}")
+
+
+def _announce_restarts(run: RecipeRun, script: ScriptConfig, placement: PlacementOptions) -> None:
+    """Warn before the queue, since a script that starts from nothing overwrites its own checkpoint."""
+    if not uses_sbatch(placement):
+        return
+    job = run.recipe.jobs[0]
+    time_limit = f"its time limit of {job.resources.time_seconds / 60:g} min"
+    max_restarts = job.resources.max_lost - 1
+    if not max_restarts:
+        print_warning(f"The script is not restarted. It fails at {time_limit}.")
+        return
+    print_warning(
+        f"The script will be RESTARTED after {time_limit}, a preemption or a lost node "
+        f"(--max-restarts {max_restarts}). It must save checkpoints, and resume from them by itself."
+    )
+    arguments = shlex.join(script.on_restart)
+    if script.checkpoint:
+        print_warning(f"If {script.checkpoint} exists, a restart appends: {arguments}")
+    elif script.on_restart:
+        print_warning(f"Every restart appends: {arguments}")
+        print_warning("If the script fails with these arguments until it has saved, add --checkpoint PATH.")
+    else:
+        print_warning("A restart runs the same command. If resuming needs arguments, add --on-restart ARGS.")
+    may_find_slurm = not (script.torchrun_variables or find_launcher(script.command, script.working_dir))
+    if may_find_slurm and not job.resources.signal and imports_lightning(job):
+        print_warning("Lightning saves before a time limit only if it gets SIGUSR1: add --signal USR1@300.")
 
 
 @contextlib.contextmanager

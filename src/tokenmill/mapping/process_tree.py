@@ -94,7 +94,7 @@ class ProcessTree:
                 os.waitpid(ended.si_pid, 0)
 
     def _find_processes(self) -> dict[int, ProcessFacts]:
-        """macOS has no tags, so a process also counts by its session, its parent or an earlier search."""
+        """A process also counts by its session, its parent or an earlier search, since macOS has no tags."""
         everything = system.describe_processes()
         sessions = {self.root, *(facts.session for facts in self._known.values())}
         found = {

@@ -2,8 +2,10 @@
 
 import contextlib
 import random
+import re
 import socket
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.base.environment import LOOPBACK_SOCKETS, NETWORK_INTERFACE, user_variable, variable
@@ -19,6 +21,7 @@ _PORTS = range(20_000, 29_000)
 """Below torchrun's defaults, and below the ports that Linux may give to a connection at any moment."""
 _MAX_PORTS_TRIED = 100
 _POLL_SECONDS = 0.1
+_TORCHRUN_NAME = re.compile(r"((LOCAL|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|ROLE_NAME|TORCHELASTIC_\w+")
 
 
 def find_rank_variables(task: Task) -> dict[str, str]:
@@ -44,6 +47,11 @@ def find_rank_variables(task: Task) -> dict[str, str]:
     interfaces = _choose_interfaces(address, port)
     values |= {name: value for name, value in interfaces.items() if not user_variable(name)}
     return {name: str(value) for name, value in values.items()}
+
+
+def omit_torchrun_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment in which no script finds torchrun. The ranks' address stays in it."""
+    return {name: value for name, value in environment.items() if not _TORCHRUN_NAME.fullmatch(name)}
 
 
 def find_free_port() -> int:

@@ -8,26 +8,34 @@ No rank leaves before all commands have ended, since srun would then kill those 
 """
 
 import contextlib
-import itertools
 import math
 import os
 import shlex
 import signal
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 
 from tokenmill import storage
 from tokenmill.base.environment import variables
-from tokenmill.errors import ConfigError, GangError, InputError, JobError
-from tokenmill.executors.launch import is_queued
+from tokenmill.config.values import added
+from tokenmill.errors import ConfigError, GangError, JobError
 from tokenmill.mapping.launchers import (
     add_accelerate_options,
     check_launcher,
     find_launcher,
     list_torchrun_defaults,
 )
+from tokenmill.mapping.lightning import imports_lightning, would_find_ranks
 from tokenmill.mapping.process_tree import ProcessTree, tracking_processes
-from tokenmill.mapping.rank_variables import find_rank_variables
+from tokenmill.mapping.rank_variables import find_rank_variables, omit_torchrun_variables
+from tokenmill.mapping.restarts import (
+    RESTART_COUNT,
+    check_restart_limit,
+    check_takes_arguments,
+    count_starts,
+    has_checkpoint,
+)
 from tokenmill.mapping.script_output import ScriptOutput
 from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
 from tokenmill.mapping.signals import describe_exit, ignore_early_notice, starting_user_code
@@ -49,6 +57,10 @@ _TERMINATION_SECONDS = 30.0
 """Time from SIGTERM to SIGKILL after the failure of another rank, as under torchrun."""
 _MAX_LAST_READS = 20
 _MAX_SHOWN_LINES = 10
+_NO_CHECKPOINT_FIX = (
+    "this was a restart, with the arguments of --on-restart. If the script had saved nothing yet, "
+    "add --checkpoint PATH, so that it gets them only once PATH exists"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,10 +73,28 @@ class ScriptConfig:
     """The folder in which the command runs; a relative one begins where the run was started."""
     repetition: int = 0
     """With another number, a command that has finished runs again."""
+    on_restart: tuple[str, ...] = added((), compare=False)
+    """Arguments that are appended to the command at every start but the first, such as [--resume]."""
+    checkpoint: str = added("", compare=False)
+    """A path or a glob. While nothing matches it, a restart does not get the arguments of ``on_restart``."""
+    torchrun_variables: bool | None = added(None, compare=False)
+    """Whether the command gets RANK and torchrun's other variables. By default it does, but on SLURM a
+    script that imports Lightning does not get TORCHELASTIC_RUN_ID, so that it finds SLURM."""
+    num_earlier_starts: int = added(0, compare=False)
+    """Starts of the same command with other values of the three options above; they count as restarts."""
 
     def __post_init__(self) -> None:
         if not self.command:
             raise ConfigError("the command is empty", where="command", fix="command: [python, train.py]")
+        if self.checkpoint and not self.on_restart:
+            raise ConfigError(
+                "the checkpoint only decides whether a restart gets further arguments, and none are given",
+                where="checkpoint",
+                fix="add the arguments with which your script resumes, as in --on-restart=--resume",
+            )
+        if "://" in self.checkpoint:
+            fix = "name a file that your script writes on the shared file system when it saves"
+            raise ConfigError("not a path", where="checkpoint", got=self.checkpoint, fix=fix)
         object.__setattr__(self, "working_dir", os.path.abspath(self.working_dir))
 
 
@@ -82,9 +112,19 @@ def run(config: ScriptConfig, task: Task) -> None:
         fix = "submit the command from a folder that the nodes share"
         raise JobError(f"{task.host} lacks the folder {config.working_dir}", fix=fix)
     check_launcher(config.command, config.working_dir, task.world_size, task.job.resources.tasks_per_node)
-    environment = _build_environment(config, task)
-    command = add_accelerate_options(config.command, environment, task.job.resources.gpus)
-    output = ScriptOutput(task, is_on_first_node=environment["GROUP_RANK"] == "0")
+    if config.on_restart:
+        check_takes_arguments(config.command, config.working_dir)
+    if task.rank == 0:  # the other ranks get the address only after this
+        task.publish("start", asdict(_decide_start(config, task)))
+    ranks = find_rank_variables(task)
+    start = _Start(**(task.published("start") or {}))
+    output = ScriptOutput(task, is_on_first_node=ranks["GROUP_RANK"] == "0")
+    command = add_accelerate_options(config.command, ranks, task.job.resources.gpus)
+    if start.resumes:
+        command += config.on_restart
+    if start.num_restarts and config.on_restart:
+        task.log.info("restart %d runs: %s", start.num_restarts, shlex.join(command))
+    environment = _build_environment(config, task, ranks, start)
     notice = task.job.resources.notice.number
     script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
     has_launcher = bool(find_launcher(config.command, config.working_dir))
@@ -94,39 +134,59 @@ def run(config: ScriptConfig, task: Task) -> None:
         starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks, tree.tag)
         with starting_user_code(starting, notice) as shell, contextlib.closing(output):
             code = rank.follow(shell)
-    rank.finish(code, output.tail)
+    may_lack_checkpoint = start.resumes and not config.checkpoint
+    rank.finish(code, output.tail, fix=_NO_CHECKPOINT_FIX if may_lack_checkpoint else "")
 
 
-def _build_environment(config: ScriptConfig, task: Task) -> dict[str, str]:
+@dataclass(frozen=True, kw_only=True)
+class _Start:
+    """The facts that rank 0 finds for all ranks, so that they start the command in the same way."""
+
+    num_restarts: int
+    resumes: bool
+    """Whether the command gets the arguments of ``on_restart``."""
+    uses_lightning: bool
+
+
+def _decide_start(config: ScriptConfig, task: Task) -> _Start:
+    check_restart_limit(task)
+    num_restarts = config.num_earlier_starts + count_starts(
+        open_job_folder(task), except_attempt=task.attempt
+    )
+    resumes = bool(num_restarts and config.on_restart)
+    if resumes and config.checkpoint and not has_checkpoint(config.checkpoint, config.working_dir):
+        task.log.warning("nothing matches --checkpoint %s, so --on-restart is left out", config.checkpoint)
+        resumes = False
+    return _Start(num_restarts=num_restarts, resumes=resumes, uses_lightning=imports_lightning(task.job))
+
+
+def _build_environment(
+    config: ScriptConfig, task: Task, ranks: Mapping[str, str], start: _Start
+) -> dict[str, str]:
     resources = task.job.resources
-    if task.rank == 0:  # the other ranks get the address only after this
-        task.publish("restarts", {"count": _count_restarts(task)})
-    own = find_rank_variables(task)
-    own["TORCHELASTIC_RESTART_COUNT"] = str((task.published("restarts") or {})["count"])
+    own = dict(ranks)
+    own[RESTART_COUNT] = str(start.num_restarts)
+    own["TORCHELASTIC_RESTART_COUNT"] = str(start.num_restarts)
     own["TORCHELASTIC_MAX_RESTARTS"] = str(resources.max_lost - 1)
     own["TOKENMILL_RUN_DIR"] = task.run_url
     defaults = {"PYTHONUNBUFFERED": "1"}
-    if find_launcher(config.command, config.working_dir):
-        own |= list_torchrun_defaults(own, resources.gpus)
-    elif own["LOCAL_WORLD_SIZE"] != "1":  # each rank would start a thread for every core of the node
+    launcher = find_launcher(config.command, config.working_dir)
+    if launcher:
+        own |= list_torchrun_defaults(ranks, resources.gpus)
+    elif ranks["LOCAL_WORLD_SIZE"] != "1":  # each rank would start a thread for every core of the node
         defaults["OMP_NUM_THREADS"] = str(max(1, resources.cpus))
-    return defaults | variables() | own
+    environment = defaults | variables() | own
 
-
-def _count_restarts(task: Task) -> int:
-    """Return the number of earlier attempts, unless they are too many."""
-    folder = open_job_folder(task)
-    history = [record for record in folder.shard_history(0) if record.attempt != task.attempt]
-    recent = itertools.takewhile(lambda record: record.outcome != "forgiven", reversed(history))
-    launches = {record.attempt: record.launch for record in recent}
-    num_starts = sum(is_queued(folder, launch) for launch in launches.values())
-    if num_starts >= task.job.resources.max_lost:
-        raise InputError(
-            f"the command has not finished, and its restarts are used up ({num_starts - 1})",
-            fix="check that it resumes from its checkpoint, and repeat the submission with a longer --time "
-            "or a higher --max-restarts",
-        )
-    return len({record.attempt for record in history})
+    has_slurm_ranks = not launcher and would_find_ranks(task.rank, task.world_size)
+    if config.torchrun_variables is False:
+        environment = omit_torchrun_variables(environment)
+    elif config.torchrun_variables is None and start.uses_lightning and has_slurm_ranks:
+        # RANK and the others stay, for a script that takes only some helper functions from Lightning.
+        del environment["TORCHELASTIC_RUN_ID"]
+    if has_slurm_ranks and "TORCHELASTIC_RUN_ID" not in environment:
+        # Lightning refuses several tasks without this variable, which SLURM does not set for --ntasks.
+        environment["SLURM_NTASKS_PER_NODE"] = ranks["LOCAL_WORLD_SIZE"]
+    return environment
 
 
 class _Rank:
@@ -198,7 +258,7 @@ class _Rank:
         self._polled_at = time.monotonic()
         return self._tree.continue_stop()
 
-    def finish(self, code: int, tail: str) -> None:
+    def finish(self, code: int, tail: str, *, fix: str) -> None:
         """Return if all commands have succeeded, and else raise the reason."""
         task = self._task
         task.log.info("the command ended with %s", describe_exit(code))
@@ -207,7 +267,7 @@ class _Rank:
             task.publish("failed", {"rank": task.rank})
             task.findings[EXIT_CODE_KEY] = code if code > 0 else 128 - code
             lines = tail.strip().splitlines()[-_MAX_SHOWN_LINES:]
-            raise JobError(f"the command ended with {describe_exit(code)}", got="\n".join(lines))
+            raise JobError(f"the command ended with {describe_exit(code)}", got="\n".join(lines), fix=fix)
         self._wait_for_all()
         if task.published("stopped"):
             raise TaskStopped

@@ -28,7 +28,9 @@ class SignalWitness:
             (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ]
-        self._pid = os.posix_spawnp("cat", ["cat"], {}, file_actions=streams, setsid=True, setsigmask=_WATCHED)
+        self._pid = os.posix_spawnp(
+            "cat", ["cat"], {}, file_actions=streams, setsid=True, setsigmask=_WATCHED
+        )
         os.close(reader)
 
     def has_received(self, number: int) -> bool:

@@ -1,0 +1,155 @@
+"""The arguments and variables with which ``tokenmill submit`` starts a script, and starts it again."""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.submitting import load_script
+from tokenmill.cli import app
+from tokenmill.mapping.lightning import imports_lightning
+
+FAILS_ONCE = """
+import os, sys
+print(os.environ["TOKENMILL_RESTART_COUNT"], *sys.argv[1:])
+if not os.path.exists("ckpt-1"):
+    open("ckpt-1", "w").close()
+    sys.exit(1)
+"""
+VARIABLES = "import json, os; print(json.dumps(dict(os.environ)))"
+TRAIN = ("--", "python", "train.py")
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    Path("train.py").write_text(FAILS_ONCE)
+
+
+def submit(*words, code=0, place="--executor=local"):
+    result = CliRunner().invoke(app, ["submit", place, "--run-dir=run", *words])
+    assert result.exit_code == code, result.stderr
+    return result
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("glob")
+@pytest.mark.parametrize(
+    ("flags", "second_line"),
+    [
+        pytest.param([], "1 --resume a b", id="always"),
+        pytest.param(["--checkpoint=ckpt-*"], "1 --resume a b", id="glob"),
+        pytest.param(["--checkpoint=other"], "1", id="missing"),
+    ],
+)
+def test_a_restart_gets_the_arguments_if_the_checkpoint_exists(flags, second_line):
+    result = submit("--on-restart", "--resume 'a b'", *flags, *TRAIN)
+    assert result.stdout.splitlines() == ["0", second_line]
+
+
+@pytest.mark.not_quick
+def test_new_options_neither_start_a_training_from_nothing_nor_repeat_a_finished_one():
+    submit("--max-restarts=0", *TRAIN, code=1)
+    assert submit("--on-restart=--resume", *TRAIN).stdout == "1 --resume\n"
+    for flags in (["--on-restart=--resume"], ["--on-restart=--other", "--no-torchrun-variables"], []):
+        assert "NOTHING RUNS" in submit(*flags, *TRAIN).stderr
+    assert submit("--again", "--on-restart=--resume", *TRAIN).stdout == "0\n"
+
+
+@pytest.mark.slow
+def test_a_failed_restart_names_the_option_for_a_missing_checkpoint():
+    assert "--checkpoint PATH" in submit("--on-restart=x", "--", "false", code=1).stderr
+
+
+def test_a_command_without_the_new_options_has_the_config_of_release_0_7():
+    job = load_script(["python", "train.py"], "run", PlacementOptions(), []).recipe.jobs[0]
+    assert set(job.config) == {"command", "working_dir", "repetition"}
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--on-restart=", *TRAIN], "there are no arguments"),
+        (["--on-restart='a", *TRAIN], "no closing quotation"),
+        (["--checkpoint=out", *TRAIN], "--on-restart=--resume"),
+        (["--on-restart=x", "--checkpoint=s3://bucket/out", *TRAIN], "not a path"),
+        (["--on-restart=x", "--", "bash", "-ec", "python train.py"], '"$@"'),
+        (["--on-restart=x", "--", "bash", "-c", 'python train.py "$@"'], "' bash"),
+        (["--on-restart=x", "--", "bash", "train.sh"], "train.sh"),
+        (["--no-torchrun-variables", "--ntasks=2", *TRAIN], "would have no ranks"),
+    ],
+)
+def test_options_that_would_have_no_effect_are_refused(words, message):
+    Path("train.sh").write_text("python train.py")
+    assert message in submit(*words, code=1).stderr
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("lightning")
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        pytest.param([], ["RESTARTED after its time limit of 60 min", "--signal USR1@300"], id="lightning"),
+        pytest.param(["--on-restart=-r", "--checkpoint=out"], ["If out exists, a restart appends: -r"]),
+        pytest.param(["--max-restarts=0"], ["not restarted"]),
+    ],
+)
+def test_restarts_are_announced_before_the_queue(flags, expected):
+    Path("train.py").write_text("import lightning")
+    messages = submit(*flags, "--dry-run", *TRAIN, place="--partition=gpu").stderr
+    assert [text for text in expected if text not in messages] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("import lightning as L", True),
+        ("import torch, pytorch_lightning", True),
+        ("if True:\n    from lightning.pytorch import Trainer", True),
+        ("import lightning_utilities", False),
+        ("# import lightning", False),
+    ],
+)
+def test_lightning_is_found_in_the_modules_of_a_script(line, expected):
+    Path("train.py").write_text("import model")
+    Path("model.py").write_text(line)
+    job = load_script(["python", "train.py"], "run", PlacementOptions(), []).recipe.jobs[0]
+    assert imports_lightning(job) == expected
+
+
+@pytest.mark.not_quick
+def test_a_script_can_run_without_the_variables_of_torchrun(monkeypatch):
+    Path("train.py").write_text(VARIABLES)
+    monkeypatch.setenv("LOCAL_RANK", "3")
+    names = json.loads(submit("--no-torchrun-variables", *TRAIN).stdout).keys()
+    assert not [name for name in names if name.endswith(("RANK", "WORLD_SIZE")) or "TORCHELASTIC" in name]
+    assert names >= {"MASTER_ADDR", "MASTER_PORT", "TOKENMILL_RESTART_COUNT"}
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+@pytest.mark.slow_except("lightning")
+@pytest.mark.parametrize(
+    ("module", "flags", "finds_slurm"),
+    [
+        pytest.param("lightning", [], True, id="lightning"),
+        pytest.param("lightning", ["--torchrun-variables"], False, id="overridden"),
+        pytest.param("model", [], False, id="other"),
+        pytest.param("model", ["--no-torchrun-variables"], True, id="without"),
+    ],
+)
+def test_lightning_finds_slurm_and_other_scripts_find_torchrun(module, flags, finds_slurm):
+    Path("train.py").write_text(f"import {module}")
+    Path(f"{module}.py").write_text(VARIABLES)
+    Path("site.yaml").write_text("poll_seconds: 1")
+    output = submit("--partition=cpu", "--nodes=1", "--ntasks=2", *flags, *TRAIN, place="--site=site.yaml")
+    ranks = [json.loads(line) for line in output.stdout.splitlines()]
+    assert sorted(variables["SLURM_PROCID"] for variables in ranks) == ["0", "1"]
+    for variables in ranks:
+        assert ("TORCHELASTIC_RUN_ID" not in variables) == finds_slurm
+        assert not finds_slurm or variables["SLURM_NTASKS_PER_NODE"] == "2"

@@ -1,0 +1,162 @@
+"""The signals that the processes of a submitted command get, with the real torchrun and accelerate."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from tools.lib.cluster import is_dead, parent_of
+from tools.lib.program import TOKENMILL
+
+pytestmark = pytest.mark.not_quick
+
+WORKER = """
+import os, signal, sys, time
+from pathlib import Path
+rank = os.environ.get("RANK", "0")
+if os.environ["TOKENMILL_RESTART_COUNT"] != "0":
+    sys.exit()
+received = []
+for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
+    signal.signal(number, lambda number, _: received.append(signal.Signals(number).name))
+if not (loader := os.fork()):  # as a worker of a DataLoader
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    while not received:
+        time.sleep(0.05)
+    os._exit(0)
+Path(f"new{rank}").write_text(f"{os.getpid()} {os.environ.get('SLURM_JOB_ID')}")
+os.replace(f"new{rank}", f"ready{rank}")
+while not received:
+    time.sleep(0.05)
+if rank == "0":
+    time.sleep(2)  # the other rank fails meanwhile, which torchrun would answer with SIGTERM
+has_loader = os.waitpid(loader, os.WNOHANG) == (0, 0)
+Path(f"saved{rank}").write_text(" ".join(received))
+Path(f"loader{rank}").write_text(str(has_loader))
+sys.exit(int(rank))
+"""
+TORCHRUN = "torchrun --nproc-per-node=2 train.py"
+COMMANDS = {
+    "python": ("python train.py", 1),
+    "torchrun": (TORCHRUN, 2),
+    "shell": ("bash train.sh", 2),
+    "accelerate": ("accelerate launch --multi_gpu --num_processes=2 train.py", 2),
+    "accelerate-alone": ("accelerate launch train.py", 1),
+}
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    Path("train.py").write_text(WORKER)
+    Path("train.sh").write_text(
+        f'[ "$TOKENMILL_RESTART_COUNT" = 0 ] || exit 0\n{TORCHRUN}\ntouch next-line\n'
+    )
+    Path("site.yaml").write_text("poll_seconds: 1")
+
+
+def start(name, *flags):
+    """Return the process of ``submit`` once all workers have their handlers."""
+    command, num_workers = COMMANDS[name]
+    if name.startswith("accelerate"):
+        pytest.importorskip("accelerate")
+    process = subprocess.Popen([TOKENMILL, "submit", "--run-dir=run", *flags, "--", *command.split()])
+    while len(list(Path().glob("ready?"))) < num_workers:
+        assert process.poll() is None
+        time.sleep(0.05)
+    return process
+
+
+def read_files(pattern):
+    return [path.read_text() for path in sorted(Path().glob(pattern))]
+
+
+def read_worker():
+    """Return the process id and the SLURM job of rank 0."""
+    pid, job = Path("ready0").read_text().split()
+    return int(pid), job
+
+
+@pytest.mark.slow_except("shell-USR1")
+@pytest.mark.parametrize("notice", ["USR1", "TERM", ""])
+@pytest.mark.parametrize("name", COMMANDS)
+def test_each_worker_gets_one_signal_and_finishes_saving(name, notice):
+    with start(name, *([f"--signal={notice}@60"] if notice else [])) as process:
+        process.send_signal(signal.SIGTERM)
+    assert process.returncode == 130
+    num_workers = COMMANDS[name][1]
+    assert read_files("saved?") == [f"SIG{notice or 'TERM'}"] * num_workers
+    assert read_files("loader?") == ["True"] * num_workers
+    assert not Path("next-line").exists()
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+@pytest.mark.slow_except("shell")
+@pytest.mark.parametrize("name", COMMANDS)
+def test_a_notice_to_all_processes_of_the_step_is_not_repeated(name):
+    with start(name, "--site=site.yaml", "--partition=cpu", "--signal=USR1@60") as process:
+        subprocess.run(["scancel", "--signal=USR1", read_worker()[1]], check=True)
+    assert process.returncode == 0
+    assert read_files("saved?") == ["SIGUSR1"] * COMMANDS[name][1]
+    assert not Path("next-line").exists()
+
+
+@pytest.mark.slurm
+@pytest.mark.usefixtures("real_slurm")
+@pytest.mark.slow_except("SIGUSR1")
+@pytest.mark.parametrize("name", ["SIGUSR1", "SIGTERM"])
+def test_a_signal_that_slurm_sends_only_to_its_task_is_passed_on(name):
+    """proctrack/cgroup does so by default, whereas the local cluster signals all processes."""
+    flags = ["--signal=USR1@60"] if name == "SIGUSR1" else []
+    with start("python", "--site=site.yaml", "--partition=cpu", *flags) as process:
+        os.kill(parent_of(read_worker()[0]), signal.Signals[name])
+    assert process.returncode == 0
+    assert read_files("saved?") == [name]
+
+
+@pytest.mark.slurm
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_slurm")
+def test_a_start_whose_task_was_killed_counts_as_a_start():
+    with start("python", "--site=site.yaml", "--partition=cpu") as process:
+        pid, job = read_worker()
+        task = parent_of(pid)
+        step = parent_of(task)
+        os.kill(step, signal.SIGSTOP)  # so that the job is requeued before anything has noticed the death
+        os.kill(task, signal.SIGKILL)
+        subprocess.run(["scontrol", "requeue", job], check=True)
+        os.kill(step, signal.SIGCONT)
+    assert process.returncode == 0
+    assert read_worker()[0] == pid
+
+
+@pytest.mark.slow
+def test_a_signal_for_the_launcher_alone_keeps_its_effect():
+    with start("torchrun", "--max-restarts=0") as process:
+        os.kill(parent_of(read_worker()[0]), signal.SIGTERM)
+    assert read_files("saved?") == ["SIGTERM"] * 2
+    assert process.returncode == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has tags of processes")
+def test_the_workers_of_torchrun_end_with_a_killed_task():
+    with start("torchrun", "--executor=local") as process:
+        process.kill()
+    while not is_dead(read_worker()[0]):
+        time.sleep(0.05)
+
+
+def test_the_hook_of_launchers_does_not_hide_the_users_sitecustomize(monkeypatch):
+    Path("custom").mkdir()
+    Path("custom/sitecustomize.py").write_text("OWNER = 'user'")
+    Path("train.py").write_text("import sitecustomize; print(sitecustomize.OWNER)")
+    Path("train.sh").write_text("python train.py || torchrun train.py")
+    monkeypatch.setenv("PYTHONPATH", os.path.abspath("custom"))
+    command = [TOKENMILL, "submit", "--executor=local", "--", "bash", "train.sh"]
+    assert subprocess.check_output(command, text=True) == "user\n"
