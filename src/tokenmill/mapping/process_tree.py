@@ -11,7 +11,6 @@ then. A process that starts after the signal, such as the upload of a checkpoint
 
 import contextlib
 import os
-import secrets
 import shutil
 import signal
 import tempfile
@@ -22,28 +21,26 @@ from pathlib import Path
 from tokenmill.base import system
 from tokenmill.base.environment import variable
 from tokenmill.base.system import ProcessFacts
+from tokenmill.executors.exclusive.children import find_attempt_tag
 from tokenmill.mapping import launcher_hook
 from tokenmill.mapping.launcher_hook import LAUNCHER_PREFIX, NOTICE_FILE, STOPPING_FILE
+from tokenmill.mapping.shell_process import ShellProcess
+from tokenmill.mapping.witness import find_witness
 
 __all__: list[str] = []
 
-_TAG_BITS = 60
-"""Fewer than those of the tags of ``executors.exclusive``, so that the two kinds never meet."""
 _IDLE_SECONDS = 2.0
 """Time that a launcher without workers has to print their last output, and to end by itself."""
 
 
 class ProcessTree:
-    """The descendants of a command, also those that have left its session or lost their parent.
-
-    Attributes:
-        tag: the number with which the command must be started.
-        root: the id of the command's own process, once it has started.
-    """
+    """The descendants of a command, also those that have left its session or lost their parent."""
 
     def __init__(self, hook_folder: Path | None) -> None:
-        self.tag = 1 + secrets.randbits(_TAG_BITS)
-        self.root = 0
+        self._tag = find_attempt_tag()
+        self._root = -1
+        self._own_sessions = {os.getsid(0)}
+        """Those of the worker and its helpers, whose processes have the attempt's tag too."""
         self._hook_folder = hook_folder
         self._known: dict[int, ProcessFacts] = {}
         self._undelivered: list[tuple[int, set[int]]] = []
@@ -56,6 +53,13 @@ class ProcessTree:
             return dict(environment)
         folders = [str(self._hook_folder), environment.get("PYTHONPATH", "")]
         return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, folders))}
+
+    def set_root(self, shell: ShellProcess) -> None:
+        """Take note of the command, which has just started."""
+        self._root = shell.process.pid
+        self._own_sessions.add(shell.guard_pid)
+        if witness := find_witness():
+            self._own_sessions.add(witness.pid)
 
     def announce_stop(self) -> None:
         """Let the launchers know that the signals from now on also reach their workers."""
@@ -87,20 +91,21 @@ class ProcessTree:
         """Remove the zombies of the processes that this one has adopted."""
         if not _adopts_orphans():
             return
-        with contextlib.suppress(ChildProcessError):
+        with contextlib.suppress(ChildProcessError, ProcessLookupError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid == self.root or system.read_process_tag(ended.si_pid) != self.tag:
-                    return  # its Popen waits for it
+                if ended.si_pid == self._root or os.getsid(ended.si_pid) in self._own_sessions:
+                    return  # the code that has started it waits for it
                 os.waitpid(ended.si_pid, 0)
 
     def _find_processes(self) -> dict[int, ProcessFacts]:
         """A process also counts by its session, its parent or an earlier search, since macOS has no tags."""
         everything = system.describe_processes()
-        sessions = {self.root, *(facts.session for facts in self._known.values())}
-        found = {
+        sessions = {self._root, *(facts.session for facts in self._known.values())}
+        found = {pid for pid, facts in everything.items() if facts.session in sessions}
+        found |= {
             pid
             for pid, facts in everything.items()
-            if facts.session in sessions or system.read_process_tag(pid) == self.tag
+            if facts.session not in self._own_sessions and system.read_process_tag(pid) == self._tag
         }
         while children := {pid for pid, facts in everything.items() if facts.parent in found} - found:
             found |= children

@@ -131,7 +131,7 @@ def run(config: ScriptConfig, task: Task) -> None:
     with tracking_processes(notice, has_launcher=has_launcher) as tree:
         rank = _Rank(task, tree)
         sinks = (output.add, output.add)
-        starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks, tree.tag)
+        starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks)
         with starting_user_code(starting, notice) as shell, contextlib.closing(output):
             code = rank.follow(shell)
     may_lack_checkpoint = start.resumes and not config.checkpoint
@@ -205,7 +205,7 @@ class _Rank:
         Raises:
             GangError: the command of another rank has failed. This one has then had time to save.
         """
-        self._tree.root = shell.process.pid
+        self._tree.set_root(shell)
         has_succeeded = False
         try:
             code = self._wait_for_exit(shell)
@@ -217,7 +217,7 @@ class _Rank:
             self._wait_for_descendants(shell, _TERMINATION_SECONDS)
             raise
         finally:
-            if not has_succeeded:  # they would run beside the next attempt
+            if not has_succeeded:  # what is left would run beside the next attempt
                 self._tree.kill()
             # As under sbatch, a program in the background does not keep the job alive.
             for _ in range(_MAX_LAST_READS):

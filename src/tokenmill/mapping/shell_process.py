@@ -17,13 +17,9 @@ __all__: list[str] = []
 
 _GUARD = (
     "trap '' TERM USR1 INT HUP; read id || exit; read finished || "
-    '{ kill -KILL -"$id"; pkill -KILL -s "$id"; [ "$1" = 0 ] || '
-    'kill -KILL $(grep -l "^Max file locks *$1 " /proc/[0-9]*/limits | cut -d/ -f3); } 2>/dev/null'
+    '{ kill -KILL -"$id"; pkill -KILL -s "$id"; } 2>/dev/null'
 )
-"""Its input ends when the worker dies. pkill reaches programs such as timeout, which leave their group.
-
-The workers of torchrun even leave the session. They are found by the tag, which is the guard's argument.
-"""
+"""Its input ends when the worker dies. pkill reaches programs such as timeout, which leave their group."""
 _REGISTER = "echo $$ >&0; exec </dev/null; "
 """The script reports to the guard itself, so that it does not run unguarded for a moment."""
 MAX_SAVE_SECONDS = 600.0
@@ -39,8 +35,9 @@ Sink = Callable[[bytes], object]
 class ShellProcess:
     """A running script, whose stdout and stderr go to two sinks."""
 
-    def __init__(self, process: "subprocess.Popen[Any]", sinks: Sequence[Sink]) -> None:
+    def __init__(self, process: "subprocess.Popen[Any]", sinks: Sequence[Sink], guard_pid: int) -> None:
         self.process = process
+        self.guard_pid = guard_pid
         self._selector = selectors.PollSelector()
         for pipe, sink in zip((process.stdout, process.stderr), sinks, strict=True):
             assert pipe
@@ -80,24 +77,19 @@ class ShellProcess:
 
 @contextlib.contextmanager
 def start_script(
-    script: str, folder: str, variables: Mapping[str, str], sinks: Sequence[Sink], tag: int = 0
+    script: str, folder: str, variables: Mapping[str, str], sinks: Sequence[Sink]
 ) -> Iterator[ShellProcess]:
-    """Start a script in a session of its own, and kill what is left of its group at the end of the block.
-
-    All processes of the script inherit a ``tag`` other than 0, as after ``system.set_process_tag``.
-    """
-    if tag:
-        script = f"ulimit -S -x {tag} 2>/dev/null; {script}"
+    """Start a script in a session of its own, and kill what is left of it at the end of the block."""
     pipe = subprocess.PIPE
     start = functools.partial(subprocess.Popen, bufsize=0, start_new_session=True)
     command = ["bash", "-c", _REGISTER + script]
     with (
-        start(["/bin/sh", "-c", _GUARD, "guard", str(tag)], stdin=pipe) as guard,
+        start(["/bin/sh", "-c", _GUARD], stdin=pipe) as guard,
         start(command, stdin=guard.stdin, stdout=pipe, stderr=pipe, cwd=folder, env=variables) as process,
     ):
         assert guard.stdin
         try:
-            yield ShellProcess(process, sinks)
+            yield ShellProcess(process, sinks, guard.pid)
         finally:
             system.kill_group(process.pid)
         with contextlib.suppress(BrokenPipeError):

@@ -28,25 +28,23 @@ class SignalWitness:
             (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ]
-        self._pid = os.posix_spawnp(
-            "cat", ["cat"], {}, file_actions=streams, setsid=True, setsigmask=_WATCHED
-        )
+        self.pid = os.posix_spawnp("cat", ["cat"], {}, file_actions=streams, setsid=True, setsigmask=_WATCHED)
         os.close(reader)
 
     def has_received(self, number: int) -> bool:
         """Return whether a signal has reached it since its start."""
-        return system.is_signal_pending(self._pid, number)
+        return system.is_signal_pending(self.pid, number)
 
     @property
     def is_alive(self) -> bool:
         """False after a failed attempt whose processes were all killed."""
-        return bool(system.start_time(self._pid))
+        return bool(system.start_time(self.pid))
 
     def close(self) -> None:
         """End the process, and wait for that."""
         os.close(self._writer)
         with contextlib.suppress(ChildProcessError):
-            os.waitpid(self._pid, 0)
+            os.waitpid(self.pid, 0)
 
 
 def find_witness() -> SignalWitness | None:

@@ -21,6 +21,8 @@ _SHARD_BITS = 22
 _KEY_BYTES = 5
 _EXIT_SECONDS = 5.0
 """A killed process that takes longer is stuck in the kernel, and runs no more code of its own."""
+_tags: list[int] = []
+"""The tags of the attempts that this process is running."""
 
 
 def make_key(job_url: str, launch: str, task: int) -> int:
@@ -41,7 +43,9 @@ def owning_children(key: int, shard: int) -> Iterator[None]:
     """Tag the processes that the block starts, and kill them if it fails or is interrupted."""
     pid = os.getpid()
     before = system.read_process_tag(pid)
-    system.set_process_tag((key << _SHARD_BITS) + shard % 2**_SHARD_BITS)
+    tag = (key << _SHARD_BITS) + shard % 2**_SHARD_BITS
+    system.set_process_tag(tag)
+    _tags.append(tag)
     try:
         yield
     except BaseException:
@@ -49,7 +53,13 @@ def owning_children(key: int, shard: int) -> Iterator[None]:
             kill_children([key], shard)
         raise
     finally:
+        _tags.remove(tag)
         system.set_process_tag(before)
+
+
+def find_attempt_tag() -> int | None:
+    """Return the tag that the children of this process get; None outside of ``owning_children``."""
+    return _tags[-1] if _tags else None
 
 
 def kill_children(keys: Collection[int], shard: int | None = None) -> None:
