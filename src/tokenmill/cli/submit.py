@@ -127,12 +127,7 @@ def submit(
     num_starts = options.max_restarts + 1
     limits = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
     overrides = [limits, *(options.overrides or ())]
-    script = ScriptConfig(
-        command=tuple(words),
-        on_restart=_split_arguments(options.on_restart or ()),
-        checkpoint=options.checkpoint,
-        torchrun_variables=options.torchrun_variables,
-    )
+    script = _build_config(words, options)
     run = load_script(script, run_dir, placement, line.flags, overrides, again=options.again)
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if manner.dry_run:
@@ -161,6 +156,15 @@ def submit(
         print_warning(f"error: {error}")
         raise typer.Exit(_read_exit_code(folder)) from None
     output.show({"run": run_dir, "output": file}, lambda: None, run_dir)
+
+
+def _build_config(words: Sequence[str], options: _Options) -> ScriptConfig:
+    return ScriptConfig(
+        command=tuple(words),
+        on_restart=_split_arguments(options.on_restart or ()),
+        checkpoint=options.checkpoint,
+        torchrun_variables=options.torchrun_variables,
+    )
 
 
 def _split_arguments(texts: Sequence[str]) -> tuple[str, ...]:

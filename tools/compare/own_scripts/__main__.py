@@ -4,10 +4,15 @@ r"""Unchanged training scripts under ``tokenmill submit`` on two nodes, against 
     python -m tools.compare.own_scripts --public CHECKOUT/mlm_wwm/run_mlm_wwm.py --peer VENV/bin/python \
         --only public
     python -m tools.compare.own_scripts --only hosts  # separate hosts; as root
+    python -m tools.compare.own_scripts --resuming --nanogpt CHECKOUT
 
 Each training is preempted and then loses a node, and its weights must be those of an undisturbed torchrun,
 bit for bit. Further cases try launchers as the command, other executors, a detached run and --max-restarts.
 The public script is in huggingface/transformers-research-projects, and needs transformers 4.57.
+
+--resuming runs other cases instead: Lightning, Trainer under accelerate launch, DDP under torchrun, nanoGPT
+and a Hydra sweep each meet a time limit and a preemption. Under tokenmill they must resume at the same step
+as under sbatch or submitit, or at a later one. This needs lightning and hydra-submitit-launcher.
 """
 
 import functools
@@ -22,6 +27,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
+from tools.compare.own_scripts.resuming import FRAMEWORKS, compare_resuming
 from tools.compare.stops.table import MAX_SECONDS, wait_for
 from tools.lib.cluster import (
     Cluster,
@@ -276,7 +282,19 @@ def main() -> int:
     parser.add_argument("--peer", type=Path, default=Path(sys.executable), help="the public script's Python")
     parser.add_argument("--only", nargs="+", choices=[*usual, "public", "hosts"], help="these cases")
     parser.add_argument("--work", type=Path, help="a new folder, which is kept")
+    parser.add_argument("--resuming", nargs="*", choices=list(FRAMEWORKS), help="these frameworks, or all")
+    parser.add_argument("--nanogpt", type=Path, help="a checkout of karpathy/nanoGPT")
     options = parser.parse_args()
+    exit_on_sigterm()
+    if options.resuming is not None:
+        frameworks = options.resuming or list(FRAMEWORKS)
+        if options.only or options.public:
+            parser.error("--resuming has its own cases, so it takes neither --only nor --public")
+        if "nanogpt" in frameworks and not options.nanogpt:
+            parser.error("the framework nanogpt needs --nanogpt")
+        with work_folder(options.work) as work:
+            rows = compare_resuming(work, frameworks, options.nanogpt)
+        return report("compare_own_scripts", rows, table=True)
     public = []
     if options.public:
         usual.insert(0, "public")
@@ -284,7 +302,6 @@ def main() -> int:
     names = options.only or usual
     if "public" in names and not public:
         parser.error("the case public needs --public")
-    exit_on_sigterm()
     with (
         work_folder(options.work) as work,
         running_cluster(nodes=NUM_NODES) as cluster,

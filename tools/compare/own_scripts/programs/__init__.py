@@ -1,0 +1,1 @@
+"""Training programs that ``resuming`` copies into projects. They know nothing of tokenmill."""
