@@ -135,6 +135,19 @@ def test_a_start_whose_task_was_killed_counts_as_a_start():
     assert read_worker()[0] == pid
 
 
+@pytest.mark.slurm
+@pytest.mark.slow
+@pytest.mark.usefixtures("real_slurm")
+def test_lightning_gets_no_notice_on_which_it_would_requeue_a_cancelled_job():
+    Path("lightning.py").touch()
+    Path("train.py").write_text("import lightning" + WORKER)
+    with start("python", "--site=site.yaml", "--partition=cpu", "--signal=USR1@60"):
+        subprocess.run([TOKENMILL, "cancel", "run"], check=True)
+    while not is_dead(read_worker()[0]):
+        time.sleep(0.05)
+    assert set(Path("saved0").read_text().split()) == {"SIGTERM"}
+
+
 @pytest.mark.slow
 def test_a_signal_for_the_launcher_alone_keeps_its_effect():
     with start("torchrun", "--max-restarts=0") as process:

@@ -4,6 +4,7 @@ It does so under ``srun``, unless it finds ``TORCHELASTIC_RUN_ID``, which it tak
 """
 
 import re
+from collections.abc import Mapping
 
 from tokenmill.base.environment import variable
 from tokenmill.executors.frozen.modules import UserModules
@@ -30,3 +31,8 @@ def would_find_ranks(rank: int, world_size: int) -> bool:
     is_task_of_srun = variable("SLURM_PROCID") == str(rank) and variable("SLURM_NTASKS") == str(world_size)
     is_in_step = bool(variable("SLURM_STEP_ID"))
     return is_in_step and is_task_of_srun and variable("SLURM_JOB_NAME") not in _INTERACTIVE_NAMES
+
+
+def finds_slurm(environment: Mapping[str, str]) -> bool:
+    """Return whether Lightning takes its ranks from SLURM in a command's environment, and so requeues."""
+    return "SLURM_NTASKS" in environment and "TORCHELASTIC_RUN_ID" not in environment

@@ -26,7 +26,7 @@ from tokenmill.mapping.launchers import (
     find_launcher,
     list_torchrun_defaults,
 )
-from tokenmill.mapping.lightning import imports_lightning, would_find_ranks
+from tokenmill.mapping.lightning import finds_slurm, imports_lightning, would_find_ranks
 from tokenmill.mapping.process_tree import ProcessTree, tracking_processes
 from tokenmill.mapping.rank_variables import find_rank_variables, omit_torchrun_variables
 from tokenmill.mapping.restarts import (
@@ -118,24 +118,7 @@ def run(config: ScriptConfig, task: Task) -> None:
         task.publish("start", asdict(_decide_start(config, task)))
     ranks = find_rank_variables(task)
     start = _Start(**(task.published("start") or {}))
-    output = ScriptOutput(task, is_on_first_node=ranks["GROUP_RANK"] == "0")
-    command = add_accelerate_options(config.command, ranks, task.job.resources.gpus)
-    if start.resumes:
-        command += config.on_restart
-    if start.num_restarts and config.on_restart:
-        task.log.info("restart %d runs: %s", start.num_restarts, shlex.join(command))
-    environment = _build_environment(config, task, ranks, start)
-    notice = task.job.resources.notice.number
-    script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
-    has_launcher = bool(find_launcher(config.command, config.working_dir))
-    with tracking_processes(notice, has_launcher=has_launcher) as tree:
-        rank = _Rank(task, tree)
-        sinks = (output.add, output.add)
-        starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks)
-        with starting_user_code(starting, notice) as shell, contextlib.closing(output):
-            code = rank.follow(shell)
-    may_lack_checkpoint = start.resumes and not config.checkpoint
-    rank.finish(code, output.tail, fix=_NO_CHECKPOINT_FIX if may_lack_checkpoint else "")
+    _run_command(config, task, ranks, start)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,6 +141,30 @@ def _decide_start(config: ScriptConfig, task: Task) -> _Start:
         task.log.warning("nothing matches --checkpoint %s, so --on-restart is left out", config.checkpoint)
         resumes = False
     return _Start(num_restarts=num_restarts, resumes=resumes, uses_lightning=imports_lightning(task.job))
+
+
+def _run_command(config: ScriptConfig, task: Task, ranks: Mapping[str, str], start: _Start) -> None:
+    command = add_accelerate_options(config.command, ranks, task.job.resources.gpus)
+    if start.resumes:
+        command += config.on_restart
+        task.log.info("restart %d runs: %s", start.num_restarts, shlex.join(command))
+    notice = task.job.resources.notice.number
+    script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
+
+    environment = _build_environment(config, task, ranks, start)
+    lightning_finds_slurm = start.uses_lightning and finds_slurm(environment)
+    relay = StopRelay(task, requeues_on_notice=lightning_finds_slurm and notice == signal.SIGUSR1)
+    output = ScriptOutput(task, is_on_first_node=ranks["GROUP_RANK"] == "0")
+    has_launcher = bool(find_launcher(config.command, config.working_dir))
+    with tracking_processes(notice, has_launcher=has_launcher) as tree:
+        rank = _Rank(task, tree, relay)
+        sinks = (output.add, output.add)
+        starting = start_script(script, config.working_dir, tree.add_hook(environment), sinks)
+        with starting_user_code(starting, notice) as shell, contextlib.closing(output):
+            code = rank.follow(shell)
+
+    may_lack_checkpoint = start.resumes and not config.checkpoint
+    rank.finish(code, output.tail, fix=_NO_CHECKPOINT_FIX if may_lack_checkpoint else "")
 
 
 def _build_environment(
@@ -192,10 +199,10 @@ def _build_environment(
 class _Rank:
     """Follows the command of one rank, and agrees with the other ranks on the outcome."""
 
-    def __init__(self, task: Task, tree: ProcessTree) -> None:
+    def __init__(self, task: Task, tree: ProcessTree, relay: StopRelay) -> None:
         self._task = task
         self._tree = tree
-        self._relay = StopRelay(task)
+        self._relay = relay
         self._is_stopped = False
         self._polled_at = -math.inf
 

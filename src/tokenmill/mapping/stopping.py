@@ -38,10 +38,17 @@ _WITNESS_SECONDS = 1.0
 
 
 class StopRelay:
-    """Decides which signals the running code of one attempt is to get, and when."""
+    """Decides which signals the running code of one attempt is to get, and when.
 
-    def __init__(self, task: Task) -> None:
+    Args:
+        task: the attempt.
+        requeues_on_notice: whether the code answers the notice with ``scontrol requeue``. It then gets no
+            notice when the run is cancelled, since SLURM would bring the cancelled job back.
+    """
+
+    def __init__(self, task: Task, *, requeues_on_notice: bool = False) -> None:
         self._task = task
+        self._requeues_on_notice = requeues_on_notice
         self._witness = find_witness()
         self._is_stopping = False
         self._has_signalled = False
@@ -94,6 +101,8 @@ class StopRelay:
     def _begin_stop(self) -> None:
         job = self._task.job
         notice = job.resources.notice.number
+        if self._requeues_on_notice and open_job_folder(self._task).is_cancelled():
+            notice = 0
         stop = find_process_stop()
         has_scheduler = self._has_scheduler()
         is_in_allocation = self._is_in_allocation()
