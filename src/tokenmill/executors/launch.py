@@ -46,8 +46,11 @@ START_NOTE = "allocation.out"
 """The launch's shared allocation has started."""
 STOPPED_MARK = "stopped"
 """The launch exits with code 0 although work is left, so no dependent job may be queued behind it."""
-SURPLUS_MARK = "may_have_surplus"
-"""Tasks of this array may be left when its job is over. The task that deletes the mark ends the launch."""
+SURPLUS_MARK = "preemptible"
+"""Tasks of this array may be left when its job is over. The task that deletes the mark ends the launch.
+
+The frozen workers of earlier releases know the file by this name.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -236,6 +236,25 @@ def test_only_one_task_asks_slurm_unless_that_fails(idle_run, monkeypatch):
     monkeypatch.undo()
 
 
+def test_a_job_whose_other_dependency_has_failed_is_not_revived(monkeypatch):
+    commands = []
+    monkeypatch.setattr(
+        surplus,
+        "run_client",
+        lambda words: commands.append(words) or "8|afterok:5(failed),afterok:7_*(unfulfilled)|upload",
+    )
+    surplus._release_dependents(["squeue"], "token", {"7"})
+    assert commands == [["squeue"]]
+
+
+def test_a_rewrite_that_another_run_has_undone_is_repeated(monkeypatch):
+    answers = ["8|afterok:7,afterok:9|tokenmill-d", "", "8|afterok:7|tokenmill-d", "", "8|(null)|tokenmill-d"]
+    commands = []
+    monkeypatch.setattr(surplus, "run_client", lambda words: commands.append(words[-1]) or answers.pop(0))
+    surplus._release_dependents(["squeue"], "token", {"7"})
+    assert commands == ["squeue", "Dependency=afterok:9", "squeue", "Dependency=", "squeue"]
+
+
 @pytest.mark.parametrize(
     ("name", "printed", "released"),
     [
@@ -244,6 +263,7 @@ def test_only_one_task_asks_slurm_unless_that_fails(idle_run, monkeypatch):
         ("tokenmill-gate", "afterany:7_*(unfulfilled)", "afterany:7"),
         ("tokenmill-b", "afterok:7_*(unfulfilled)?afterok:9(unfulfilled)", "afterany:7?afterok:9"),
         ("mine", "afterok:7_3(unfulfilled),after:9+10(unfulfilled)", "afterany:7_3,after:9+10"),
+        ("mine", "afterok:5(failed)?afterok:9(unfulfilled)?afterok:7(unfulfilled)", "afterok:9?afterany:7"),
         ("mine|too", "(null)", ""),
     ],
 )

@@ -15,6 +15,7 @@ from tokenmill.backends.slurm import controller
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.cluster.user_limits import QOS_COLUMNS
 from tokenmill.backends.slurm.commands import client
+from tokenmill.backends.slurm.commands.unattended import check_queue
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.policy.controllers import explain_wait
 from tokenmill.backends.slurm.policy.maintenance import (
@@ -30,6 +31,7 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import find_seconds_left
+from tokenmill.executors.waiting.episodes import WaitEpisode
 from tokenmill.run_folder.files.events import read_events, warn_once
 from tokenmill.run_folder.jobs.job import GangPart, Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.reading import folders_of
@@ -187,6 +189,9 @@ def test_a_driver_that_leaves_reports_hours_for_which_slurm_will_hold_a_job(
     slurm.text["squeue"] = f"tokenmill-a-{token}-c0|7|me|PENDING|cpu|None"  # SLURM has not examined it yet
     leave_gate(url, executor)
     assert [event.details["cause"] for event in read_events(url).values()] == ["hours"] * is_blocked
+    slurm.text["squeue"] = slurm.text["squeue"].replace("None", "Dependency")
+    check_queue(url, math.inf)  # as from cron, which would otherwise end the wait and alert again later
+    assert WaitEpisode(url, "a").lacks_hours() == is_blocked
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,10 @@ class DependencyWatch:
                 write_dependency(run_url, polled)
             dependency = polled
         if dependency.jobs_outcome == "failed":
-            raise _never_error(run_url, f"SLURM has cancelled the job that waited for {dependency.jobs}")
+            reason = f"SLURM has cancelled the job that waited for {dependency.jobs}"
+            if "afterok" in dependency.jobs:
+                reason += ". To wait for a run, name its folder, since its surplus tasks end as cancelled"
+            raise _never_error(run_url, reason)
 
         if not all(outcomes) or (dependency.jobs and dependency.jobs_outcome == "open"):
             return False

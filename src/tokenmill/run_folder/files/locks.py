@@ -20,6 +20,21 @@ _PREFIX = "lock-"
 
 
 @dataclass(frozen=True, kw_only=True)
+class _Claim:
+    """The file of a holder, and the stale files that it has taken over."""
+
+    url: str
+    content: bytes
+    stale_urls: list[str]
+
+    def release(self) -> None:
+        # If this holder was so slow that its lock was taken over, the name may be another holder's by now.
+        if storage.read_bytes(self.url) == self.content:
+            for url in (*self.stale_urls, self.url):
+                storage.remove(url)
+
+
+@dataclass(frozen=True, kw_only=True)
 class AdvisoryLock:
     """A lock whose files are in one folder of a run."""
 
@@ -27,34 +42,34 @@ class AdvisoryLock:
     run_url: str
     """The run's folder, where the file server's clock is read."""
     stale_seconds: float
-    """Age at which another process takes the lock over. It must exceed the longest work of a holder."""
+    """Age at which another process takes the lock over. It should exceed the usual work of a holder."""
     poll_seconds: float
 
     @contextlib.contextmanager
     def hold(self, wait_seconds: float) -> Iterator[bool]:
         """Hold the lock during the block. Yields False if another process has kept it for the whole wait."""
         deadline = time.monotonic() + wait_seconds
-        urls = self._take()
-        while not urls and time.monotonic() < deadline:
+        claim = self._take()
+        while claim is None and time.monotonic() < deadline:
             time.sleep(self.poll_seconds)
-            urls = self._take()
+            claim = self._take()
         try:
-            yield bool(urls)
+            yield claim is not None
         finally:
-            with contextlib.suppress(TokenmillError, OSError):  # a lock that stays becomes stale
-                for url in urls:
-                    storage.remove(url)
+            if claim is not None:
+                with contextlib.suppress(TokenmillError, OSError):  # a lock that stays becomes stale
+                    claim.release()
 
-    def _take(self) -> list[str]:
-        """Return the URLs of the new lock and of the stale ones; none if another process holds the lock."""
+    def _take(self) -> _Claim | None:
+        """Take the lock; None if another process holds it."""
         names = [name for name in storage.list_names(self.folder_url) if re.fullmatch(rf"{_PREFIX}\d+", name)]
         numbers = sorted(int(name.removeprefix(_PREFIX)) for name in names)
         urls = [storage.join(self.folder_url, f"{_PREFIX}{number}") for number in numbers]
         if urls and self._age_seconds(urls[-1]) < self.stale_seconds:
-            return []
+            return None
         own_url = storage.join(self.folder_url, f"{_PREFIX}{max(numbers, default=-1) + 1}")
-        is_first = storage.publish_once(own_url, storage.dump_json(time.time()), durable=False)
-        return [*urls, own_url] if is_first else []
+        claim = _Claim(url=own_url, content=storage.dump_json(time.time()), stale_urls=urls)
+        return claim if storage.publish_once(claim.url, claim.content, durable=False) else None
 
     def _age_seconds(self, url: str) -> float:
         """Return the age of a lock; 0 if it was released a moment ago."""

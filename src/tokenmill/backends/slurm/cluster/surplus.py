@@ -37,8 +37,8 @@ __all__: list[str] = []
 
 _LOCK_POLL_SECONDS = 0.02
 """Short, since a driver that submits many arrays leaves the lock free only for moments."""
-_MAX_REWRITES = 3
-"""Tries to rewrite the dependencies. A dependent may start or be cancelled between the query and the try."""
+_MAX_QUERIES = 5
+"""Queries of the queue after which a dependency that keeps coming back, or cannot be changed, is given up."""
 _TERM = re.compile(r"(?P<kind>after\w*):(?P<job_id>\d+)(?P<task>_\d+)?(?P<delay>\+\d+)?")
 """One condition of a dependency. ``squeue`` prints one for each awaited job."""
 _log = logging.getLogger("tokenmill.worker")
@@ -49,7 +49,7 @@ class _PendingJob(NamedTuple):
 
     job_id: str
     dependency: str
-    """As ``scontrol update`` takes it; empty if the job has none."""
+    """As ``scontrol update`` takes it; empty if there is nothing to rewrite."""
     name: str
 
     @property
@@ -123,9 +123,13 @@ def end_own_launch(folder: JobFolder, token: str) -> bool:
 
 
 def _release_dependents(query: Sequence[str], token: str, job_ids: Collection[str]) -> list[_PendingJob]:
-    """Rewrite dependencies until no job needs the success of ``job_ids``, and return the pending jobs."""
+    """Rewrite dependencies until no job needs the success of ``job_ids``, and return the pending jobs.
+
+    Only a new query shows that a rewrite has held. A dependent may have started in the meantime, and another
+    run, which has its own lock, may have rewritten the same dependency from an older answer.
+    """
     refusal = ""
-    for _ in range(_MAX_REWRITES):
+    for _ in range(_MAX_QUERIES):
         pending = _list_pending(query)
         others = [job for job in pending if read_token(job.name) != token]
         # The arrays of one child have the same dependency, and one call changes them all.
@@ -134,6 +138,9 @@ def _release_dependents(query: Sequence[str], token: str, job_ids: Collection[st
             released = _release_dependency(job, job_ids)
             if released != job.dependency:
                 ids_by_dependency[released].append(job.job_id)
+        if not ids_by_dependency:
+            _refuse_if_misled(others, job_ids)
+            return pending
         try:
             for dependency, ids in ids_by_dependency.items():
                 run_client(["scontrol", "update", f"JobId={','.join(ids)}", f"Dependency={dependency}"])
@@ -141,10 +148,7 @@ def _release_dependents(query: Sequence[str], token: str, job_ids: Collection[st
             if error.tag == "no_answer":
                 raise
             refusal = error.got
-        else:
-            _refuse_if_misled(others, job_ids)
-            return pending
-    raise SubmissionError("SLURM refuses to change the dependencies of the jobs behind it", got=refusal)
+    raise SubmissionError("SLURM does not change the dependencies of the jobs behind it", got=refusal)
 
 
 def _release_dependency(job: _PendingJob, job_ids: Collection[str]) -> str:
@@ -187,9 +191,23 @@ def _list_pending(query: Sequence[str]) -> list[_PendingJob]:
         fields = line.strip().split("|", 2)
         if len(fields) == len(_PendingJob._fields):
             job_id, printed, name = fields
-            # squeue prints afterok:12_*(unfulfilled) or (null), and scontrol takes afterok:12 or nothing.
-            jobs[job_id] = _PendingJob(job_id, re.sub(r"_\*|\(\w+\)", "", printed), name)
+            jobs[job_id] = _PendingJob(job_id, _read_dependency(printed), name)
     return list(jobs.values())
+
+
+def _read_dependency(printed: str) -> str:
+    """Turn a dependency as ``squeue`` prints it into what ``scontrol update`` takes.
+
+    A condition that has failed must not be written again, since SLURM takes a job that it has forgotten for
+    a success. A job that can never start therefore counts as one without a dependency, and is left alone.
+
+    >>> _read_dependency("afterok:12_*(unfulfilled)?afterok:5(failed)"), _read_dependency("(null)")
+    ('afterok:12', '')
+    """
+    if "(failed)" in printed and "?" not in printed:
+        return ""
+    alternatives = [term for term in printed.split("?") if "(failed)" not in term]
+    return re.sub(r"_\*|\(\w+\)", "", "?".join(alternatives))
 
 
 if __name__ == "__main__":

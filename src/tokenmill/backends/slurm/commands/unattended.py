@@ -50,8 +50,11 @@ def check_queue(
             continue
         reason = find_wait_reason(jobs)
         is_pending = all(job.state == "PENDING" for job in jobs)
+        is_unexplained = is_pending and not find_wait_cause(reason)
+        if is_unexplained and episode.lacks_hours() and not (policy or reason):
+            continue  # the job still waits for its parents, and only a policy could know of new hours
         grant = ""
-        if policy and name and is_pending and not find_wait_cause(reason):
+        if policy and name and is_unexplained:
             grant = policy.find_missing_hours(launches_of(folders[name])[-1])
         if grant:
             episode.note_missing_hours(grant)
