@@ -62,7 +62,8 @@ def drop_needless_sizes(
     sizes = [override for override in overrides if override.path[2:] == ("resources",)]
     others = [override for override in overrides if override not in sizes]
     before = read_mapping(values.mapping, "jobs")
-    changed = preview_overrides(values, [*others, *expand_overrides(values, later)])
+    changed = preview_overrides(values, others)
+    changed = preview_overrides(changed, expand_overrides(changed, later))
     after = read_mapping(changed.mapping, "jobs")
     going_back = find_training_to_take_back(recipe, run_url, request.from_step, request.jobs)
     folders = folders_of(run_url)
