@@ -97,7 +97,7 @@ class _SubmitCommand(RecipeCommand):
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """List the flags of sbatch, which are no parameters of the command's function."""
-        flags = [f"--{name}" for name in RESOURCE_OPTIONS if name != "job"]
+        flags = [f"--{name}" for name in RESOURCE_OPTIONS if name not in ("job", "fill-allocation")]
         formatter.write_paragraph()
         formatter.write_text(f"It also takes these flags of sbatch: {', '.join(flags)}.")
 
