@@ -13,7 +13,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.differences import flatten
 from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
-from tokenmill.executors.capabilities import AllocationSize, MeasuresAllocation
+from tokenmill.executors.capabilities import AllocatedNode, MeasuresAllocation
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.conflicts import find_overruling_flag
 from tokenmill.executors.sites.site import Site
@@ -86,7 +86,7 @@ def wants_filling(flags: Sequence[TypedFlag]) -> bool:
     return bool(switches) and switches[-1]
 
 
-def _measure_allocation(executor: Executor, *, is_plan: bool) -> AllocationSize | None:
+def _measure_allocation(executor: Executor, *, is_plan: bool) -> list[AllocatedNode]:
     if not isinstance(executor, MeasuresAllocation):
         raise ConfigError(
             "this executor has no allocation to fill",
@@ -95,12 +95,12 @@ def _measure_allocation(executor: Executor, *, is_plan: bool) -> AllocationSize 
             got=f"--executor {executor.name}",
             fix=f"leave the flag out, or turn it off with --{FILL_FLAG} false",
         )
-    size = executor.measure_allocation()
-    if size is None and is_plan:  # a run is refused by its executor
+    nodes = executor.measure_allocation()
+    if not nodes and is_plan:  # a run is refused by its executor
         print_note(
             f"--{FILL_FLAG} has no allocation to read; give the plan --nodes, --gpus-per-node and --mem"
         )
-    return size
+    return nodes
 
 
 def _warn_of_overruled(

@@ -189,20 +189,19 @@ class DividesCores(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class AllocationSize:
-    """The nodes of an allocation, and what each of them has at least. Memory that is not known is 0."""
+class AllocatedNode:
+    """The part of a node that an allocation holds. Memory that is not known is 0."""
 
-    num_nodes: int
-    gpus_per_node: int
-    memory_bytes_per_node: int
+    gpus: int
+    memory_bytes: int
 
 
 @runtime_checkable
 class MeasuresAllocation(Protocol):
     """An executor that has its nodes already, so that jobs can take their size from them."""
 
-    def measure_allocation(self) -> AllocationSize | None:
-        """Return the size of the allocation; None for a plan that is made outside one."""
+    def measure_allocation(self) -> list[AllocatedNode]:
+        """Return the nodes of the allocation; none for a plan that is made outside one."""
 
 
 @runtime_checkable

@@ -70,6 +70,7 @@ def test_a_requeued_resume_does_not_go_back_again(monkeypatch):
 SIZES = {
     "gpus": ([GPU_NODES], "", 8, 1, 4000),
     "a node without gpus": ([GPU_NODES, "Nodes=n3 CPU_IDs=0-7 Mem=100 GRES="], "", 8, 1, 4000),
+    "cpus of mixed nodes": ([GPU_NODES, CPU_NODES.replace("1-2", "3-4")], "--gpus-per-node 0", 4, 0, 16000),
     "unmanaged memory": ([GPU_NODES.replace("16000", "0")], "", 8, 1, None),
     "typed nodes and memory": ([GPU_NODES], "--nodes 1 --mem 8000", 4, 1, 2000),
     "typed total": ([GPU_NODES], "--gpus 2", 2, 1, 4000),

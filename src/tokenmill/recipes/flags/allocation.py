@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tokenmill.executors.capabilities import AllocationSize
+from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import read_mapping
 
@@ -18,7 +18,7 @@ _MEGABYTE = 2**20
 
 
 def choose_filling_flags(
-    size: AllocationSize,
+    nodes: Sequence[AllocatedNode],
     jobs: Sequence[Mapping[str, Any]],
     counts: Mapping[str, int],
     note: Callable[[str], object],
@@ -26,33 +26,37 @@ def choose_filling_flags(
     """Return the flags that give some jobs the whole allocation, by their standard names.
 
     Args:
-        size: the allocation.
+        nodes: the nodes of the allocation. If they differ, the smallest counts.
         jobs: the jobs to resize, as the recipe has them.
         counts: the numbers of nodes, GPUs and tasks that the user has typed, by the names of their flags.
         note: gets a sentence if a part of the allocation is not filled.
     """
-    megabytes = size.memory_bytes_per_node // _MEGABYTE  # 0 if SLURM does not manage memory
+    gpu_nodes = [node for node in nodes if node.gpus]
     gpu_counts = [count for name, count in counts.items() if name.startswith("gpus")]
     if gpu_counts:
         uses_gpus = all(gpu_counts)
     else:  # `sbatch --exclusive` gives a job the GPUs of its nodes, even if it was started for their CPUs
         is_for_cpus = all(read_mapping(job, "resources").get("gpus") == 0 for job in jobs)
-        uses_gpus = size.gpus_per_node > 0 and not is_for_cpus
-    values = {"nodes": size.num_nodes, "mem": megabytes}
+        uses_gpus = bool(gpu_nodes) and not is_for_cpus
+        if not gpu_nodes and not is_for_cpus:
+            note(f"--{FILL_FLAG} finds no GPUs in this allocation; sbatch asks for them with --gpus-per-node")
+    usable = gpu_nodes if uses_gpus and gpu_nodes else nodes
+    gpus_per_node = min(node.gpus for node in usable)
+    megabytes = min(node.memory_bytes for node in usable) // _MEGABYTE  # 0 if SLURM does not manage memory
+
+    values = {"nodes": len(usable), "mem": megabytes}
     if "gpus" in counts or "ntasks" in counts:
         note(f"--{FILL_FLAG} leaves the number of tasks to --gpus and --ntasks")
-        has_share = "gpus" in counts and uses_gpus and size.gpus_per_node
-        values = {"mem-per-gpu": megabytes // size.gpus_per_node} if has_share else {}
+        has_share = "gpus" in counts and uses_gpus and gpus_per_node
+        values = {"mem-per-gpu": megabytes // gpus_per_node} if has_share else {}
     elif uses_gpus:
-        values["gpus-per-node"] = size.gpus_per_node
+        values["gpus-per-node"] = gpus_per_node
     elif "ntasks-per-node" not in counts:
         gangs = [read_mapping(job, "resources") for job in jobs if job.get("layout") == "gang"]
         if not gangs:  # the workers of an array spread over the free cores by themselves
             return {}
-        num_nodes = counts.get("nodes", size.num_nodes)
+        num_nodes = counts.get("nodes", len(usable))
         values["ntasks-per-node"] = max(_count_ranks_per_node(resources, num_nodes) for resources in gangs)
-    if not size.gpus_per_node and not gpu_counts:
-        note(f"--{FILL_FLAG} finds no GPUs in this allocation; sbatch asks for them with --gpus-per-node")
     return {name: TypedFlag(name, (str(value),)) for name, value in values.items() if value}
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
-from tokenmill.executors.capabilities import AllocationSize
+from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.recipes.flags.allocation import FILL_FLAG, choose_filling_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
@@ -36,8 +36,8 @@ class NodeFacts:
     is_one_machine: bool = False
     cores_per_node: int = 0
     gpus_per_node: int = 0
-    allocation: AllocationSize | None = None
-    """The allocation that ``--fill-allocation`` is to fill."""
+    allocation: Sequence[AllocatedNode] = ()
+    """The nodes that ``--fill-allocation`` is to fill."""
 
 
 def translate_resources(
@@ -102,7 +102,7 @@ def _fill_allocation(
 ) -> dict[str, TypedFlag]:
     """Replace ``--fill-allocation`` by the flags that it means. Typed flags prevail."""
     typed = {name: flag for name, flag in flags.items() if name != FILL_FLAG}
-    if nodes.allocation is None:
+    if not nodes.allocation:
         return typed
     names = named or _find_model_jobs(outline)
     # Only its user knows whether a script wants a task for each GPU, or one for each node as torchrun does.

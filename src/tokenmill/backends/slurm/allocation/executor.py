@@ -24,7 +24,7 @@ from tokenmill.backends.slurm.sharing.room import NodeShare, place_tasks
 from tokenmill.backends.slurm.supervisor.allocation import MAX_VNI_STEPS, takes_vni
 from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, JobError, SubmissionError
-from tokenmill.executors.capabilities import AllocationSize
+from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.executors.control.postmortem import next_resources
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.machine_gpus import CORES_PER_GPU
@@ -90,17 +90,12 @@ class AllocationExecutor:
         if self._requeuer:
             self._requeuer.warn_of_settings()
 
-    def measure_allocation(self) -> AllocationSize | None:
-        """As ``MeasuresAllocation.measure_allocation``. If some nodes have GPUs, only those count."""
+    def measure_allocation(self) -> list[AllocatedNode]:
+        """As ``MeasuresAllocation.measure_allocation``."""
         if not variable("SLURM_JOB_ID"):
-            return None
-        sizes = list(self.held.nodes.values())
-        sizes = [size for size in sizes if size.gpus] or sizes
-        return AllocationSize(
-            num_nodes=len(sizes),
-            gpus_per_node=min(size.gpus for size in sizes),
-            memory_bytes_per_node=min(size.memory_bytes for size in sizes),
-        )
+            return []
+        sizes = self.held.nodes.values()
+        return [AllocatedNode(gpus=size.gpus, memory_bytes=size.memory_bytes) for size in sizes]
 
     def num_tasks(self, wanted: int) -> int:
         """At most the limit that the site states; ``fit`` cuts them to the nodes."""
