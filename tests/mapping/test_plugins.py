@@ -121,6 +121,8 @@ def test_a_sweep_has_the_results_of_another_launcher(run_app, fake_slurm, monkey
     if oracle == "basic":
         monkeypatch.setenv("OF_SETUP", "yes")
         options = []
+    else:  # submitit makes a folder with %j only after sbatch, and a job that starts sooner has no log
+        options.append("hydra.launcher.submitit_folder=logs")
     expected = run_app("-m", "rate=3,0,2", f"hydra/launcher={oracle}", "hydra.sweep.dir=theirs", *options)
     assert done.returncode == expected.returncode == 1
     assert "the rate is not positive" in done.stderr

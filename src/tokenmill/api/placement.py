@@ -163,6 +163,7 @@ class PlacementOptions(SbatchOptions):
         str | None,
         typer.Option(
             "--dependency",
+            "-d",
             metavar="TYPE:ID",
             help="Start after other SLURM jobs or runs, as in afterok:1234 or afterok:runs/data.",
         ),

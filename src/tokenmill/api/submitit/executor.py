@@ -34,8 +34,6 @@ class PoolingExecutor(submitit.SlurmExecutor):
 
     job_class = PooledJob
     site = ""
-    code_names: tuple[str, ...] = ()
-    """Dotted names that the calls will import by name, so that their modules are frozen too."""
     _accepted: CallGroup | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -67,7 +65,6 @@ class PoolingExecutor(submitit.SlurmExecutor):
             array_size=len(delayed_submissions) if len(delayed_submissions) > 1 else 0,
             run_dependency=dependency.of_run,
             awaited=dependency.awaited,
-            code_names=self.code_names,
         )
         job_ids = list(group.job_ids)  # the group may grow
         if request.is_gang:

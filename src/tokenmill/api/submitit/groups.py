@@ -45,8 +45,6 @@ class CallGroup:
     run_dependency: str = field(default="", compare=False)
     awaited: tuple[tuple[str, str, str], ...] = field(default=(), compare=False)
     """The request's dependency, as ``CallDependency`` has it."""
-    code_names: tuple[str, ...] = ()
-    """Dotted names whose modules are frozen, beside those that the program has imported."""
 
     @property
     def run_dir(self) -> str:
@@ -63,7 +61,7 @@ class CallGroup:
         try:
             done = subprocess.run(
                 same_path_command("tokenmill.api.submitit.starting"),
-                input=pickle.dumps((self, [*_list_own_modules(), *self.code_names])),
+                input=pickle.dumps((self, _list_own_modules())),
                 capture_output=True,
                 cwd=self.working_dir,
                 env=self.environment,

@@ -5,8 +5,7 @@ Hydra gets here through ``hydra_plugins.tokenmill_launcher``, which also has the
 
 import logging
 import os
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +16,6 @@ from hydra.types import HydraContext, TaskFunction
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from tokenmill.api.submitit.executor import AutoExecutor
-from tokenmill.base.internals import read_internal
 from tokenmill.errors import ConfigError
 
 __all__: list[str] = []
@@ -33,7 +31,6 @@ _SHARED_OPTIONS = (
     "stderr_to_stdout",
 )
 """The options that submitit has for every cluster. It takes the others with the prefix ``slurm_``."""
-_SETS_NUMBER = re.compile(r"[^=]+=-?[\d.]+(e-?\d+)?")
 # Hydra shows the messages of this logger as it shows those of its own launchers.
 _log = logging.getLogger("hydra_plugins.tokenmill_launcher")
 
@@ -94,7 +91,7 @@ def run_sweep(
     """
     if not overrides:
         return []
-    executor = _build_executor(options, _list_targets(program, overrides))
+    executor = _build_executor(options)
     _make_sweep_folder(program.config.hydra.sweep)
 
     singletons = Singleton.get_state()
@@ -112,37 +109,7 @@ def run_sweep(
     return [job.results()[0] for job in jobs]
 
 
-def _list_targets(program: HydraProgram, overrides: Sequence[Sequence[str]]) -> set[str]:
-    """Return the classes and functions that the jobs' configs name, so that their modules can be frozen.
-
-    Hydra imports them only on the node. A module that is read there would mix with the frozen ones.
-    """
-    targets: set[str] = set()
-    seen: set[str] = set()
-    for index, job_overrides in enumerate(overrides):
-        # Composing a config is slow, and a job that only has other numbers names no other code.
-        choices = {override for override in job_overrides if not _SETS_NUMBER.fullmatch(override)}
-        if index and choices <= seen:
-            continue
-        seen |= choices
-        config = program.context.config_loader.load_sweep_config(program.config, list(job_overrides))
-        values: Any = OmegaConf.to_container(config, resolve=False)
-        del values["hydra"]
-        targets.update(_find_targets(values))
-    return targets
-
-
-def _find_targets(value: object) -> Iterator[str]:
-    if isinstance(value, dict):
-        if isinstance(value.get("_target_"), str):
-            yield value["_target_"]
-        value = list(value.values())
-    if isinstance(value, list):
-        for item in value:
-            yield from _find_targets(item)
-
-
-def _build_executor(options: Mapping[str, Any], code_names: Iterable[str]) -> AutoExecutor:
+def _build_executor(options: Mapping[str, Any]) -> AutoExecutor:
     if submitit.SlurmExecutor.affinity() <= 0:
         raise ConfigError(
             "this launcher submits to SLURM, and srun is not on the PATH",
@@ -164,8 +131,6 @@ def _build_executor(options: Mapping[str, Any], code_names: Iterable[str]) -> Au
         slurm_python=keywords.pop("slurm_python"),
     )
     executor.update_parameters(**keywords)
-    pooling = read_internal(executor, "submitit.AutoExecutor._executor", "Hydra's launcher")
-    pooling.code_names = tuple(sorted(code_names))
     return executor
 
 

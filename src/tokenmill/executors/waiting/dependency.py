@@ -32,7 +32,7 @@ _MAX_JOB_ID = 2**32 - 1
 
 @dataclass(frozen=True, kw_only=True)
 class RunDependency:
-    """What a run waits for, and how much of it has happened."""
+    """The jobs and runs that a run waits for, and the outcome so far."""
 
     jobs: str = ""
     """The part that names SLURM jobs, as sbatch takes it."""
