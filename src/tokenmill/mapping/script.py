@@ -40,6 +40,7 @@ from tokenmill.mapping.script_output import ScriptOutput
 from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
 from tokenmill.mapping.signals import describe_exit, ignore_early_notice, starting_user_code
 from tokenmill.mapping.stopping import StopRelay
+from tokenmill.run_folder.changes import record_changes_in_job
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.ledger import open_job_folder
@@ -118,7 +119,10 @@ def run(config: ScriptConfig, task: Task) -> None:
         task.publish("start", asdict(_decide_start(config, task)))
     ranks = find_rank_variables(task)
     start = _Start(**(task.published("start") or {}))
-    _run_command(config, task, ranks, start)
+    with contextlib.ExitStack() as stack:
+        if task.rank == 0:
+            stack.enter_context(record_changes_in_job(open_job_folder(task), config.working_dir))
+        _run_command(config, task, ranks, start)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -43,6 +43,7 @@ KEPT_WORK = {"is_of_kept_work": True}
 _PLAN = "plan.jsonl"
 _MODULES = "modules.json"
 _LAST_MODULES = "last_modules.json"
+_CHANGED_IN_JOB = "changed_in_job.json"
 _MAX_SHOWN = 3
 _COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
 """Plans of earlier releases name no commit."""
@@ -224,6 +225,37 @@ def read_last_modules(folder: JobFolder) -> dict[str, str]:
 def find_time_of_modules(folder: JobFolder) -> float:
     """Return the Unix time at which a job recorded the modules that it began with; 0 if it is unknown."""
     return storage.written_at(folder.at(_MODULES)) or 0.0
+
+
+@contextlib.contextmanager
+def record_changes_in_job(folder: JobFolder, working_dir: str) -> Iterator[None]:
+    """Record which of a script's recorded files change while it runs, since they may be its outputs.
+
+    Their times show that only until another run writes the same files.
+    """
+    base = os.path.realpath(working_dir)
+    paths = {name: os.path.join(base, name) for name in read_last_modules(folder)}
+    before = {name: _read_change_time(path) for name, path in paths.items() if os.path.isfile(path)}
+    try:
+        yield
+    finally:
+        changed = {name for name in before if _read_change_time(paths[name]) != before[name]}
+        if changed:
+            names = sorted(changed | read_changed_in_job(folder))
+            storage.write_atomic(folder.at(_CHANGED_IN_JOB), storage.dump_json(names, indent=1))
+
+
+def _read_change_time(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ctime_ns
+    except OSError:
+        return None
+
+
+def read_changed_in_job(folder: JobFolder) -> frozenset[str]:
+    """Return the recorded files of a script that changed during one of its attempts."""
+    url = folder.at(_CHANGED_IN_JOB)
+    return frozenset(storage.read_json(url) if storage.exists(url) else ())
 
 
 def warn_of_changed_modules(name: str, nodes: Mapping[str, Node], digests: Mapping[str, str]) -> None:

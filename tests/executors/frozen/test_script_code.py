@@ -77,6 +77,9 @@ class Executions:
     def changes(self):
         return self.inspect().list_changes()
 
+    def uncertain(self):
+        return self.inspect().list_uncertain_files()
+
     def frozen(self):
         return {os.path.relpath(path) for path in self.inspect().files}
 
@@ -86,20 +89,27 @@ def executions():
     return Executions()
 
 
+MAY_BE_OUTPUTS = [
+    ("python train.py", "models/net.py"),
+    ("make train", "models/net.py"),
+    ("python train.py --log-config x.json", "x.json"),
+    ("python train.py +model=y.yaml,x.yaml", "x.yaml"),
+    ("python train.py @arguments.txt", "arguments.txt"),
+    ("python ../other/train.py", "../other/models/net.py"),
+]
+
+
 @pytest.mark.parametrize(
     ("command", "name"),
     [
-        ("python train.py", "models/net.py"),
-        ("make train", "models/net.py"),
+        *MAY_BE_OUTPUTS,
+        ("python train.py models.net", "models/net.py"),
+        ("python train.py", "util.py"),
         ("python train.py --config x.yaml", "x.yaml"),
         ("python train.py --config=x.json", "x.json"),
-        ("python train.py --log-config x.json", "x.json"),
-        ("python train.py +model=y.yaml,x.yaml", "x.yaml"),
         ("python train.py --cfg settings", "settings"),
-        ("python train.py @arguments.txt", "arguments.txt"),
         ("python train.py config/train.py", "config/train.py"),
         ("python train.py --model=../other/small.py", "../other/small.py"),
-        ("python ../other/train.py", "../other/models/net.py"),
         ("bash go.sh", "go.sh"),
         ("bash go.sh", "env.sh"),
         ("bash go.sh", "x.yaml"),
@@ -118,9 +128,13 @@ def test_an_edit_counts_as_a_change(executions, command, name, is_job_running):
         executions.run(command)
         assert executions.changes() == []
         write(name, edited)
-    assert executions.changes() == [name]
+    if is_job_running and (command, name) in MAY_BE_OUTPUTS:
+        assert (executions.changes(), executions.uncertain()) == ([], [name])
+    else:
+        assert (executions.changes(), executions.uncertain()) == ([name], [])
     executions.run()
     assert executions.changes() == []
+    assert name in executions.history.recorded
 
 
 def test_a_package_outside_the_project_is_covered_if_a_module_or_a_config_names_it(executions, monkeypatch):
@@ -137,7 +151,7 @@ def test_a_package_outside_the_project_is_covered_if_a_module_or_a_config_names_
     assert executions.changes() == names[:2]
 
 
-def test_added_and_deleted_modules_count_but_the_outputs_of_other_commands_do_not(executions):
+def test_added_and_deleted_files_that_nothing_imports_are_only_named(executions):
     write("models/unused.py", "# unused")
     shutil.copy("train.py", "train-seed1.py")
     write("out/first/config.py")
@@ -148,9 +162,35 @@ def test_added_and_deleted_modules_count_but_the_outputs_of_other_commands_do_no
     shutil.copy("train.py", "out/second")
     shutil.copytree("models", "out/third/models")
     assert executions.changes() == []
-    write("models/v2/__init__.py", "# new")
+    write("plot.py", "# new")
     os.remove("models/unused.py")
-    assert executions.changes() == ["models/unused.py", "models/v2/__init__.py"]
+    assert executions.changes() == []
+    assert {"models/unused.py", "plot.py"} <= set(executions.uncertain())
+
+
+def test_an_added_module_counts_if_a_dotted_name_leads_to_it(executions):
+    executions.run("python train.py layers.new.Layer")
+    write("layers/new.py")
+    assert executions.changes() == ["layers/new.py"]
+
+
+@pytest.mark.parametrize("arguments", ["--config c.yaml", "layers.new"])
+def test_a_module_from_the_time_of_a_job_is_code_once_a_dotted_name_leads_to_it(executions, arguments):
+    write("c.yaml", "model: base")
+    executions.run("python train.py --config c.yaml", {"layers/new.py": "# first"})
+    write("c.yaml", "model: layers.new")
+    executions.run(f"python train.py {arguments}")
+    assert "layers/new.py" in executions.frozen()
+    write("layers/new.py", "# second")
+    assert executions.changes() == ["layers/new.py"]
+
+
+@pytest.mark.parametrize("name", ["layers/new.py", "results.json", "dump.py"])
+def test_a_later_change_of_an_output_is_only_named(executions, name):
+    executions.run("python train.py dump.py --results results.json", {name: "# first"})
+    assert executions.uncertain() == []
+    write(name, "# by the user, or by another run")
+    assert (executions.changes(), executions.uncertain()) == ([], [name])
 
 
 @pytest.mark.parametrize("name", ["out/src/train.py", "loose.py", "imported.py", "dump.py", "result.yaml"])
@@ -165,14 +205,30 @@ def test_a_file_that_the_script_creates_is_never_code(executions, name):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "name"),
-    [("--output r.yaml", "r.yaml"), ("scores.json", "scores.json"), ("", "out/train.py")],
+    ("arguments", "name", "is_uncertain"),
+    [
+        ("--output r.yaml", "r.yaml", False),
+        ("--output dump.py", "dump.py", False),
+        ("scores.json", "scores.json", True),
+        ("--results r.yaml", "r.yaml", True),
+        ("", "out/config.py", True),
+        ("", "version.py", True),
+    ],
 )
-def test_an_output_that_existed_before_the_first_execution_is_no_change(executions, arguments, name):
-    write(name, "of another command")
-    executions.run(f"python train.py {arguments}", {name: IMPORT_BY_NAME})
+def test_an_output_that_existed_before_the_first_execution_is_no_change(
+    executions, arguments, name, is_uncertain
+):
+    write("util.py", "open('version.py', 'w').close(); import version")
+    write(name, "# of another command")
+    executions.run(f"python train.py {arguments}", {name: "# new"})
     assert executions.changes() == []
-    assert bool(executions.inspect().notes) == (name == "scores.json")
+    assert executions.uncertain() == ([name] if is_uncertain else [])
+
+
+def test_an_overwritten_copy_of_the_script_is_an_output(executions):
+    write("out/train.py", "# of another command")
+    executions.run(written={"out/train.py": IMPORT_BY_NAME})
+    assert (executions.changes(), executions.uncertain()) == ([], [])
 
 
 def test_a_module_that_the_user_adds_while_the_job_runs_is_frozen_or_named(executions):
@@ -314,3 +370,22 @@ def test_submit_runs_again_after_an_edit_but_not_after_its_own_outputs():
     assert result.stdout == "old newer\n"
     assert "has changed: models/net.py; x.yaml\n" in result.stderr
     assert "NOTHING RUNS" in submit().stderr
+
+
+@pytest.mark.not_quick
+def test_submit_names_the_outputs_that_another_run_has_overwritten_and_does_not_run_again(caplog):
+    def submit(value):
+        words = ["submit", "--executor", "local", "--", "bash", "go.sh", value, "--results", "results.json"]
+        result = CliRunner().invoke(app, words)
+        assert result.exit_code == 0, result.stderr
+        return result.stderr
+
+    write("out/config.py", "0")
+    write("dump.py", "0")
+    write("go.sh", "folder=out; echo $1 | tee $folder/config.py $3 >dump.py")
+    submit("1")
+    submit("2")
+    messages = submit("1") + caplog.text
+    assert Path("results.json").read_text() == "2\n"
+    assert "dump.py; out/config.py; results.json. If the command needs one of them, add --again" in messages
+    assert "its code has changed" not in messages

@@ -54,7 +54,7 @@ class CodeFinder:
 
     def inspect_script(self, job: Job) -> ScriptCode:
         """Return the code of a script job, with its changes since the job last ran."""
-        return ScriptCode(job, self._history.describe_job(job.name), self._projects)
+        return ScriptCode(job, self._history.describe_job(job), self._projects)
 
     @functools.cached_property
     def _history(self) -> RunHistory:

@@ -98,6 +98,21 @@ class UserModules:
             self.skipped |= modules.skipped
         return files
 
+    def find_named_modules(self, names: Iterable[str], folders: Sequence[str]) -> dict[str, SourceFile]:
+        """Return the Python files that some dotted names lead to, with their imports, by their paths.
+
+        Args:
+            names: they may also be any other text with a dot.
+            folders: they precede the usual search path.
+        """
+        modules = UserModules([*folders, *self._path])
+        reached = modules._follow(names, with_siblings=False)
+        return {
+            path: modules._files[path]
+            for path, top in reached.items()
+            if path.endswith(".py") and top not in modules.skipped and not path.startswith(_PYTHON_TESTS)
+        }
+
     def locate_folders(self, names: Iterable[str]) -> list[str]:
         """Return the folders of the user's packages and top-level modules that some dotted names lead to."""
         finder = UserModules(self._path)  # its places must not become those of a snapshot

@@ -1,14 +1,17 @@
 """The code of a script job: the files to freeze, and the changes since the job last ran.
 
-    the scripts that the command names, and their imports ─┐
-    the Python files of the project (``project``) ─────────┴─▶ frozen, and compared
-    the configs and shell scripts that the command names ────▶ read in place, and compared
+    the scripts, and what their imports and dotted names lead to ─┐
+    the Python files of the project (``project``) ────────────────┴─▶ frozen, and compared
+    the configs and shell scripts that the command names ───────────▶ read in place, and compared
 
-The files that the script writes are neither frozen nor compared. No record says which process has written a
-file, so the rule is: a file that appeared while the script ran is its output. Such a file stays out of the
-job's next record, and therefore counts as an output each time that the script writes it again. Users also
-edit while their jobs run, so a recorded file that has changed counts as edited, with two exceptions: a copy
-of another recorded file, and a named file that may be an output.
+No record says which process has written a file, so each difference from the job's record is one of three:
+
+- An *output* appeared while the script ran. It is neither frozen nor recorded, and therefore counts as an
+  output each time that the script writes it again.
+- A *change* makes a finished command run again. It is an edit of a recorded file, or a new module that an
+  import or a dotted name leads to.
+- Any other difference is *uncertain*, such as a recorded file that changed while the script ran. A second
+  execution could overwrite results, so the file is only named. It is still frozen and recorded.
 """
 
 import functools
@@ -19,7 +22,8 @@ import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from tokenmill.executors.frozen.archives import SourceFile, is_private
-from tokenmill.executors.frozen.project import Project, ProjectReader, has_only_private_code, read_files
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.project import ProjectReader, has_only_private_code, read_files
 from tokenmill.executors.frozen.script_history import Period, ScriptHistory
 from tokenmill.executors.frozen.scripts import (
     find_main_modules,
@@ -55,7 +59,8 @@ class ScriptCode:
     """
 
     def __init__(self, job: Job, history: ScriptHistory, projects: ProjectReader) -> None:
-        command = job.config["command"]
+        command = tuple(job.config["command"])
+        self._command = command
         self._working_dir = os.path.realpath(job.config["working_dir"])
 
         # What the job last ran with. Earlier releases did not resolve the links in the working folder's path.
@@ -76,7 +81,12 @@ class ScriptCode:
         self._named = find_named_files(command, self._working_dir)
         self._takes_private = self._is_all_private()
         configs = read_files(self._named)
-        project = self._read_project(projects, command, configs)
+        names = self._list_dotted_names(command, configs)
+        self._imported_by_name = self._follow_names(projects.modules, names, mains)
+        self._imported |= self._imported_by_name
+        folders = [self._working_dir, *map(os.path.dirname, self._scripts)]
+        folders += map(_find_top_folder, self._imported)
+        project = projects.read(folders, names, takes_private=self._takes_private)
         self._found = {**project.files, **self._imported, **configs}
 
         self._outputs = {path for path, file in self._found.items() if self._is_output(file)}
@@ -85,24 +95,58 @@ class ScriptCode:
         self.digests = {self._name(path): self._compute_digest(file) for path, file in kept.items()}
         self.digests[_PROJECT_KEY] = "project"
         self.notes = [*project.notes, *self._describe_doubtful_outputs()]
+        if history.is_finished:
+            self._report_uncertain_files()
 
     def list_changes(self) -> list[str]:
-        """Return the files that were edited, added or deleted since the job last ran."""
-        changes = [path for path in self._edited if path not in self._outputs]
+        """Return the files that the user has certainly edited or added since the job last ran."""
+        changes = [path for path in self._edited if not self._may_be_rewritten(path)]
         if self.has_project_record:
-            changes += [path for path in self._recorded if self._is_deleted(path)]
-            changes += [path for path in self._found if self._is_added(path)]
+            changes += [path for path in self._added if self._is_module(path) and path not in self._named]
         return sorted(map(self._name, changes))
 
-    def _read_project(
-        self, projects: ProjectReader, command: Sequence[str], configs: Mapping[str, SourceFile]
-    ) -> Project:
-        """Read the working folder, the folders of the scripts, and the packages that any name leads to."""
-        folders = [self._working_dir, *map(os.path.dirname, self._scripts)]
-        folders += map(_find_top_folder, self._imported)
+    def list_uncertain_files(self) -> list[str]:
+        """Return the other files that differ from the job's record, except for the script's outputs."""
+        paths = [path for path in self._edited if path not in self._outputs]
+        if self.has_project_record:
+            paths += self._added
+            paths += [path for path in self._recorded if not os.path.lexists(path)]
+        return sorted(set(map(self._name, paths)).difference(self.list_changes()))
+
+    def _report_uncertain_files(self) -> None:
+        """Name the uncertain files of a finished job in a note."""
+        uncertain = self.list_uncertain_files()
+        if not uncertain:
+            return
+        # A finished job records nothing. Its digests only serve the warning that its code has changed.
+        for name in uncertain:
+            self.digests.pop(name, None)
+        self.notes.append(
+            "these files were added, changed or deleted since the command started, but they may be outputs "
+            f"or unused: {describe_changes(uncertain)}. If the command needs one of them, add --again to "
+            "`submit`, or raise the job's `repetition` in a recipe"
+        )
+
+    def _list_dotted_names(self, command: Sequence[str], configs: Mapping[str, SourceFile]) -> list[str]:
+        """Return the dotted names in the command and its configs. A file such as ``eval.yaml`` is none."""
         texts = list_words(command, self._working_dir)
-        texts += [file.data.decode(errors="replace") for file in configs.values()]
-        return projects.read(folders, _list_dotted_names(texts), takes_private=self._takes_private)
+        for path, file in configs.items():
+            if not self._named[path].is_named_as_output:
+                texts.append(file.data.decode(errors="replace"))
+        found = dict.fromkeys(name for text in texts for name in _DOTTED_NAME.findall(text))
+        names = list(found)[:_MAX_DOTTED_NAMES]
+        return [name for name in names if not os.path.isfile(os.path.join(self._working_dir, name))]
+
+    def _follow_names(
+        self, modules: UserModules, names: Sequence[str], mains: Sequence[tuple[str, str]]
+    ) -> dict[str, SourceFile]:
+        """Return the modules that only dotted names lead to. A private one is left out, as in the search."""
+        folders = [*(folder for folder, _ in mains), self._working_dir]
+        return {
+            path: file
+            for path, file in modules.find_named_modules(names, folders).items()
+            if path not in self._imported and (self._takes_private or not is_private(file.status))
+        }
 
     def _name(self, path: str) -> str:
         return os.path.relpath(path, self._working_dir)
@@ -129,30 +173,37 @@ class ScriptCode:
             if path in files and digest not in (files[path].digest, self._compute_digest(files[path]))
         ]
 
-    def _is_deleted(self, path: str) -> bool:
-        """A copy is not counted, and neither is a folder that is gone, since they may be old outputs."""
-        if not path.endswith(".py") or os.path.lexists(path):
-            return False
-        is_copy = len(self._paths_by_digest[self._recorded[path]]) > 1
-        return not is_copy and os.path.dirname(path) in self._remaining_folders
-
     @functools.cached_property
-    def _remaining_folders(self) -> set[str]:
-        return {os.path.dirname(path) for path in self._found if path in self._recorded}
+    def _added(self) -> list[str]:
+        """The files that are neither recorded nor outputs, and that a limit has not kept from the record."""
+        return [
+            path
+            for path, file in self._found.items()
+            if path not in self._recorded
+            and path not in self._outputs
+            and (path in self._imported or file.status.st_ctime >= self._history.recorded_at)
+        ]
 
-    def _is_added(self, path: str) -> bool:
-        if path in self._recorded or path in self._outputs:
-            return False
-        if path in self._named:
-            return not self._named[path].is_named_as_output
-        if path in self._imported:
+    def _may_be_rewritten(self, path: str) -> bool:
+        """Return whether the script, in this run or in another, may have changed a recorded file."""
+        named = self._named.get(path)
+        if named and named.is_named_as_output:
             return True
-        file = self._found[path]
-        if file.status.st_ctime < self._history.recorded_at:  # a limit has kept it from the record
+        if path in self._found and self._is_overwritten(self._found[path]):
+            return True
+        if not self._has_changed_in_job(path):
             return False
-        # A copy, or a file in a new folder, may be the output of another run.
-        is_copy = bool(file.data) and file.digest in self._paths_by_digest
-        return not is_copy and self._is_beside_code(path)
+        if named:
+            return not named.is_named_as_input
+        if path in self._imported:
+            return path not in self._scripts and self._is_quoted(path)
+        return True
+
+    def _has_changed_in_job(self, path: str) -> bool:
+        """Return whether a recorded file changed while the job last ran, even if it has changed again."""
+        if self._name(path) in self._history.changed_in_job:
+            return True
+        return path in self._found and _is_written_in(self._history.last_periods, self._found[path])
 
     def _is_beside_code(self, path: str) -> bool:
         """Return whether a file, or the package that holds it, is in a folder with recorded Python files."""
@@ -197,13 +248,29 @@ class ScriptCode:
         return {*scripts, *find_named_files(command, self._working_dir)}
 
     def _is_generated(self, path: str) -> bool:
-        """Return whether the script, and not the user, has added a module that an import statement names."""
-        # A user who adds a module also edits the file that imports it, or starts another script.
-        has_edits = any(edited.endswith(".py") for edited in self._edited)
-        has_user_edited = has_edits or not self._earlier_named.issuperset(self._scripts)
-        # A script that writes a module has the file's name in a string.
+        """Return whether the script, and not the user, has added a module that it imports."""
+        # A user who adds a module also edits the file that names it, or starts another script.
+        edits = [edited for edited in self._edited if not self._may_be_rewritten(edited)]
+        has_user_edited = any(edited.endswith(".py") for edited in edits)
+        if not self._earlier_named.issuperset(self._scripts):
+            has_user_edited = True
+        if path in self._imported_by_name and self._has_new_names():
+            has_user_edited = True
+        return not has_user_edited or self._is_quoted(path)
+
+    def _has_new_names(self) -> bool:
+        """Return whether the command, or a config that it names, may have other dotted names than before."""
+        if self._command != self._history.command:
+            return True
+        configs = [path for path in self._edited if path in self._named]
+        return any(
+            not self._named[path].may_be_output or not self._has_changed_in_job(path) for path in configs
+        )
+
+    def _is_quoted(self, path: str) -> bool:
+        """Return whether the code has a module's file name in a string, as a script that writes it does."""
         quoted = re.compile(rb"[\"'/]" + re.escape(os.fsencode(os.path.basename(path))) + rb"[\"']")
-        return not has_user_edited or any(quoted.search(file.data) for file in self._imported.values())
+        return any(quoted.search(file.data) for file in self._imported.values())
 
     def _is_overwritten(self, file: SourceFile) -> bool:
         """Return whether a recorded file is an output that existed before the script first ran."""
@@ -211,7 +278,7 @@ class ScriptCode:
             return False
         has_changed_in_job = _is_written_in(self._history.last_periods, file)
         if file.path in self._named:
-            return has_changed_in_job and self._named[file.path].may_be_output
+            return has_changed_in_job and self._named[file.path].is_named_as_output
         if self._is_module(file.path) or not file.data:
             return False
         for original in self._paths_by_digest.get(file.digest, ()):
@@ -243,11 +310,11 @@ class ScriptCode:
         if not _is_written_in(self._history.periods, self._found[path]):
             return False
         if path in self._named:
-            return path in self._recorded and not self._named[path].is_named_as_output
+            return False
         return path not in self._recorded and (self._is_beside_code(path) or self._is_module(path))
 
     def _is_module(self, path: str) -> bool:
-        """Return whether an import statement leads to a file. The first script counts as a module too."""
+        """Return whether an import or a dotted name leads to a file. The first script counts too."""
         return path in self._imported and path not in self._scripts[1:]
 
 
@@ -257,11 +324,6 @@ def _find_top_folder(path: str) -> str:
     while folder != "/" and os.path.isfile(os.path.join(os.path.dirname(folder), "__init__.py")):
         folder = os.path.dirname(folder)
     return folder
-
-
-def _list_dotted_names(texts: Iterable[str]) -> list[str]:
-    names = dict.fromkeys(name for text in texts for name in _DOTTED_NAME.findall(text))
-    return list(names)[:_MAX_DOTTED_NAMES]
 
 
 def _is_written_in(periods: Iterable[Period], file: SourceFile) -> bool:

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tokenmill import storage
-from tokenmill.run_folder.changes import find_time_of_modules, read_last_modules
+from tokenmill.run_folder.changes import find_time_of_modules, read_changed_in_job, read_last_modules
 from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_job_folder
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []
@@ -43,6 +44,10 @@ class ScriptHistory:
     """The attempts that ran with these digests."""
     periods: tuple[Period, ...] = ()
     """The attempts of all scripts of the run, since one script may write the config of the next."""
+    changed_in_job: frozenset[str] = frozenset()
+    """The recorded files that changed during ``last_periods``. Their times may no longer show it."""
+    is_finished: bool = False
+    """Whether the job has finished with its present config, so that it does not run again."""
 
 
 class RunHistory:
@@ -57,10 +62,10 @@ class RunHistory:
             if is_job(folder.url) and folder.job.kind.role == "script":
                 self._folders.append((folder, _read_periods(folder)))
 
-    def describe_job(self, name: str) -> ScriptHistory:
+    def describe_job(self, job: Job) -> ScriptHistory:
         """Return the history of one script job."""
         started = [(folder, periods) for folder, periods in self._folders if periods]
-        own = [(folder, periods) for folder, periods in started if folder.job.name == name]
+        own = [(folder, periods) for folder, periods in started if folder.job.name == job.name]
         if not own:
             return ScriptHistory()
         last, last_periods = max(own, key=lambda pair: max(period.start for period in pair[1]))
@@ -70,7 +75,14 @@ class RunHistory:
             command=tuple(last.job.config["command"]),
             last_periods=tuple(last_periods),
             periods=tuple(period for _, periods in started for period in periods),
+            changed_in_job=read_changed_in_job(last),
+            is_finished=_is_same_execution(last.job, job) and last.manifest() is not None,
         )
+
+
+def _is_same_execution(first: Job, second: Job) -> bool:
+    has_same_command = list(first.config["command"]) == list(second.config["command"])
+    return has_same_command and first.config.get("repetition", 0) == second.config.get("repetition", 0)
 
 
 def _read_periods(folder: JobFolder) -> list[Period]:

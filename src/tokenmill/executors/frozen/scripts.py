@@ -15,6 +15,7 @@ __all__: list[str] = []
 _MAX_SHELL_SCRIPT_BYTES = 1 << 20
 _SHELLS = ("bash", "sh", "zsh")
 _WORD = re.compile(r"""[^\s;&|()<>'"`\\]+""")
+_REDIRECTED = re.compile(rf"""(?:>|\btee(?: -a)? )[ \t"']*({_WORD.pattern})""")
 _CONFIG_SUFFIXES = frozenset(
     {".yaml", ".yml", ".json", ".json5", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin", ".args"}
     | {f".{shell}" for shell in _SHELLS}
@@ -34,12 +35,21 @@ class NamedFile:
 
     path: str
     option: str
-    """The word before the file, or before its ``=``, such as ``--config``."""
+    """The word before the file, or before its ``=``, such as ``--config``. A shell's ``>`` is ``--output``."""
 
     @property
     def is_named_as_output(self) -> bool:
         """Whether its option is like ``--output``."""
         return bool(_OUTPUT_WORD.search(self.option)) and not _CONFIG_WORD.search(self.option)
+
+    @property
+    def is_named_as_input(self) -> bool:
+        """Whether it is a shell script, or its name or option says that the command reads it."""
+        if _OUTPUT_WORD.search(self.option):
+            return False
+        name = os.path.basename(self.path)
+        is_shell_script = name.rpartition(".")[2] in _SHELLS
+        return is_shell_script or bool(_CONFIG_WORD.search(f"{self.option} {name}"))
 
     @property
     def may_be_output(self) -> bool:
@@ -64,10 +74,15 @@ def read_shell_scripts(command: Sequence[str], folder: str) -> dict[str, str]:
 
 def list_words(command: Sequence[str], folder: str) -> list[str]:
     """Return the words of a command, followed by those of its shell scripts and of ``bash -c``."""
+    return [*command, *_WORD.findall(_read_shell_code(command, folder))]
+
+
+def _read_shell_code(command: Sequence[str], folder: str) -> str:
+    """Return the text of a command's shell scripts and of ``bash -c``, without comments."""
     texts = list(read_shell_scripts(command, folder).values())
     if os.path.basename(command[0]) in _SHELLS:
         texts += [text for option, text in itertools.pairwise(command) if re.fullmatch(r"-[a-z]*c", option)]
-    return [*command, *_WORD.findall(re.sub(r"(^|\s)#.*", " ", "\n".join(texts)))]
+    return re.sub(r"(^|\s)#.*", " ", "\n".join(texts))
 
 
 def find_main_modules(command: Sequence[str], folder: str) -> list[tuple[str, str]]:
@@ -88,8 +103,11 @@ def find_named_files(command: Sequence[str], folder: str) -> dict[str, NamedFile
     """Return the shell scripts and the small configs that a command names, by their absolute paths.
 
     The forms are ``--config x.yaml``, ``--config=x.yaml``, ``key=x.yaml,y.yaml`` and argparse's ``@file``.
-    A config in Python is among the results of ``find_main_modules``.
+    A config in Python is among the results of ``find_main_modules``. A Python file is listed here only as an
+    output, as in ``--output model.py``.
     """
+    redirected = _REDIRECTED.findall(_read_shell_code(command, folder))
+    first_script = [os.path.join(*main) for main in find_main_modules(command, folder)[:1]]
     named = [NamedFile(path=path, option="") for path in read_shell_scripts(command, folder)]
     for before, word in itertools.pairwise(["", *list_words(command, folder)]):
         key, _, value = word.rpartition("=")
@@ -98,8 +116,13 @@ def find_named_files(command: Sequence[str], folder: str) -> dict[str, NamedFile
             suffix = os.path.splitext(name)[1]
             is_config = suffix in _CONFIG_SUFFIXES or name.startswith("@") or _CONFIG_WORD.search(option)
             path = os.path.join(folder, name.removeprefix("@"))
-            if is_config and suffix != ".py" and _is_small_file(path):
-                named.append(NamedFile(path=path, option=option))
+            file = NamedFile(path=path, option="--output" if name in redirected else option)
+            is_listed = bool(is_config)
+            if suffix == ".py":
+                is_started = os.path.realpath(path) in first_script and name not in redirected
+                is_listed = file.is_named_as_output and not is_started
+            if is_listed and _is_small_file(path):
+                named.append(file)
     files: dict[str, NamedFile] = {}
     for file in named:
         path = os.path.normpath(file.path)
