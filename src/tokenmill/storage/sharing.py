@@ -50,6 +50,21 @@ def share(folder: str) -> None:
     os.close(os.open(os.path.join(folder, _MARK), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666))
 
 
+def is_shared_with_team(folder: str) -> bool:
+    """Return whether colleagues may write to a folder. With umask 002, its group may hold only its owner."""
+    try:
+        status = os.stat(folder)
+    except OSError:
+        return False
+    if not _is_open_to_group(status.st_mode):
+        return False
+    try:
+        group = grp.getgrgid(status.st_gid)
+    except KeyError:
+        return True
+    return {group.gr_name, *group.gr_mem} != {user_name(status.st_uid)}
+
+
 def _is_shared(folder: str) -> bool:
     folder = os.path.abspath(folder)
     while _is_open_to_group(os.stat(folder).st_mode) and folder != "/":

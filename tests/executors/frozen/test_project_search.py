@@ -63,6 +63,16 @@ def test_private_files_and_folders_are_taken_only_on_request():
     assert search(takes_private=True)[0] == {"train.py", "keys.py", "secrets/tokens.py"}
 
 
+def test_links_into_a_private_folder_are_skipped():
+    create("train.py", "../keys/key.py", "../keys/more/key.py")
+    os.chmod("../keys", 0o700)
+    os.chmod(".", 0o700)
+    links = {"key.py": "../keys/key.py", "more": "../keys/more", "own.py": "train.py"}
+    for name, target in links.items():
+        os.symlink(target, name)
+    assert search()[0] == {"train.py", "own.py"}
+
+
 def test_search_follows_links_and_ends_in_a_cycle():
     create("../one/net.py", "../two/loss.py")
     links = {"one": "../one", "../one/two": "../two", "../two/one": "../one", "up": "..", "broken.py": "no"}

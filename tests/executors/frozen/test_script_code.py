@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import zipfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from tokenmill.executors.frozen.snapshot import Snapshot, snapshot_path
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.storage import sharing
 
 IMPORT_BY_NAME = "import importlib, sys, util; print(util.WORD, importlib.import_module(sys.argv[1]).WORD)"
 
@@ -269,6 +271,37 @@ def test_private_files_leave_no_copy_and_no_digest(executions):
     assert executions.changes() == ["keys.yaml"]
     os.chmod("train.py", 0o600)  # as with umask 077
     assert "keys.py" in executions.frozen()
+
+
+@pytest.mark.parametrize(
+    ("project_mode", "run_dir", "run_mode", "archive_mode", "is_all_frozen"),
+    [
+        (0o755, "../run", 0o755, 0o644, True),
+        (0o750, "../run", 0o755, 0o640, True),
+        (0o700, "../run", 0o755, 0o600, True),
+        (0o700, "run", 0o755, 0o644, True),
+        (0o750, "../run", 0o2770, 0o640, True),
+        (0o700, "../run", 0o2770, 0o640, False),
+    ],
+)
+def test_an_archive_does_not_open_what_a_private_folder_protects(
+    monkeypatch, project_mode, run_dir, run_mode, archive_mode, is_all_frozen
+):
+    monkeypatch.setattr(sharing, "user_name", lambda uid: "one of a team")
+    os.chmod(".", project_mode)
+    os.mkdir(run_dir)
+    os.chmod(run_dir, run_mode)
+    run_url = os.path.abspath(run_dir)
+    sharing.share(run_url)
+    snapshot = Snapshot([make_job("python train.py")], Site(name="test"), run_url)
+    snapshot.store(run_url)
+    [path] = Path(run_url, "code").glob("modules-*.zip")
+    assert path.stat().st_mode & 0o777 == archive_mode
+    with zipfile.ZipFile(path) as archive:
+        names = {os.path.basename(name) for name in archive.namelist()}
+    assert "util.py" in names
+    assert ("net.py" in names) == is_all_frozen
+    assert bool(snapshot.notes) != is_all_frozen
 
 
 def test_beyond_the_limits_the_imports_are_frozen_and_a_note_names_the_rest(executions, monkeypatch):

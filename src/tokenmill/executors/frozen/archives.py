@@ -72,6 +72,29 @@ def allowed_mode(files: Iterable[SourceFile]) -> int:
     return mode
 
 
+def allowed_mode_by_folders(paths: Iterable[str], destination: str) -> int:
+    """Return the most permissions that copies may have without opening what the files' folders protect.
+
+    Args:
+        paths: the original files. Symbolic links are followed.
+        destination: the folder of the copies. It and the folders above it protect the copies too.
+    """
+    target = Path(destination).resolve()
+    folders = {folder for path in paths for folder in Path(os.path.realpath(path)).parents}
+    mode = 0o666
+    for folder in folders.difference([target, *target.parents]):
+        try:
+            status = folder.stat()
+            if status.st_mode & stat.S_IXOTH:
+                continue
+            if not status.st_mode & stat.S_IXGRP or status.st_gid != target.stat().st_gid:
+                return 0o600
+        except OSError:  # it was just moved, so its permissions are unknown
+            return 0o600
+        mode = 0o660
+    return mode
+
+
 def tokenmill_files() -> dict[str, SourceFile]:
     """Return the files of this tokenmill by their names in an archive, as an installation holds them."""
     files = {}

@@ -1,7 +1,7 @@
 """Today's code of the jobs of a run. Scripts and the calls of a submitit program have a whole project."""
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.executors.frozen.archives import SourceFile
@@ -22,6 +22,8 @@ class JobCode:
     """The digests that the job records."""
     project_files: Mapping[str, SourceFile] = field(default_factory=dict)
     """The Python files of its project, by their absolute paths."""
+    needed: Collection[str] = ()
+    """The paths of the project's files that a script is known to import."""
     notes: Sequence[str] = ()
     """Sentences for the user on the files that are left out."""
 
@@ -43,7 +45,9 @@ class CodeFinder:
         """Return the code of any job. ``jobs`` are those whose models it may load."""
         if job.kind.role == "script":
             script = self.inspect_script(job)
-            return JobCode(digests=script.digests, project_files=script.files, notes=script.notes)
+            return JobCode(
+                digests=script.digests, project_files=script.files, needed=script.needed, notes=script.notes
+            )
         digests = self._modules.digests(job, jobs)
         folders = job.config.get("project_folders") if job.kind.is_built_in else None
         if not folders:

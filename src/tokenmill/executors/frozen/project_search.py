@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 
 from tokenmill.executors.frozen.archives import PACKAGE, is_private
@@ -143,7 +144,7 @@ class ProjectSearch:
         if folder == self._run_folder or _is_foreign(folder):
             return False
         try:
-            if is_private(os.stat(folder)) and not self._takes_private:
+            if not self._takes_private and _is_private_entry(folder):
                 return False
         except OSError:
             return False
@@ -182,7 +183,7 @@ class ProjectSearch:
         elif entry.is_dir():
             listing.folders.append(entry.path)
         elif entry.name.endswith(".py") and entry.is_file():
-            is_allowed = self._takes_private or not is_private(entry.stat())
+            is_allowed = self._takes_private or not _is_private_entry(entry.path)
             # Beside the run of a submitit gang is a Python file of the same name, which lists its imports.
             if is_allowed and not _is_run(entry.path.removesuffix(".py")):
                 listing.files[entry.path] = entry.stat()
@@ -205,6 +206,17 @@ def _is_inside(path: str, folder: str) -> bool:
     (True, True, False, True)
     """
     return os.path.join(path, "").startswith(os.path.join(folder, ""))
+
+
+def _is_private_entry(path: str) -> bool:
+    """Return whether a file or folder is private, or is a link into a private folder from outside of it."""
+    if is_private(os.stat(path)):
+        return True
+    if not os.path.islink(path):
+        return False
+    parent = os.path.realpath(os.path.dirname(path))
+    folders = Path(os.path.realpath(path)).parents
+    return any(is_private(folder.stat()) for folder in folders if not _is_inside(parent, str(folder)))
 
 
 def _holds_many_projects(folder: str) -> bool:

@@ -53,6 +53,7 @@ class ScriptCode:
 
     Attributes:
         files: the Python files to freeze, by their absolute paths.
+        needed: the paths of those that an import or a dotted name leads to.
         digests: the digests of these files and of the named configs, by their paths from the working folder.
         notes: sentences for the user on the files that are left out.
         has_project_record: whether the job last recorded its whole project, which earlier releases did not.
@@ -92,6 +93,7 @@ class ScriptCode:
         self._outputs = {path for path, file in self._found.items() if self._is_output(file)}
         kept = {path: file for path, file in self._found.items() if path not in self._outputs}
         self.files = {path: file for path, file in kept.items() if path.endswith(".py")}
+        self.needed = self.files.keys() & self._imported.keys()
         self.digests = {self._name(path): self._compute_digest(file) for path, file in kept.items()}
         self.digests[_PROJECT_KEY] = "project"
         self.notes = [*project.notes, *self._describe_doubtful_outputs()]

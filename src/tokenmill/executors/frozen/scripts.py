@@ -35,7 +35,7 @@ class NamedFile:
 
     path: str
     option: str
-    """The word before the file, or before its ``=``, such as ``--config``. A shell's ``>`` is ``--output``."""
+    """The word before the file, or before its ``=``, such as ``--config``; ``--output`` after a ``>``."""
 
     @property
     def is_named_as_output(self) -> bool:

@@ -9,6 +9,7 @@ import hashlib
 import logging
 import os
 import shlex
+import stat
 import tempfile
 import zipfile
 import zlib
@@ -24,6 +25,7 @@ from tokenmill.executors.frozen import loader
 from tokenmill.executors.frozen.archives import (
     SourceFile,
     allowed_mode,
+    allowed_mode_by_folders,
     archive_name,
     is_private,
     pack,
@@ -36,8 +38,9 @@ from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.packages import PACKAGES, installed_versions
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
+from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.jobs.job import Job
-from tokenmill.storage.sharing import make_folders
+from tokenmill.storage.sharing import is_shared_with_team, make_folders
 
 __all__ = [
     "FrozenCode",
@@ -112,11 +115,21 @@ class Snapshot:
         finder = CodeFinder(modules, run_url)
         code = {job.name: finder.find_code(job, jobs) for job in jobs}
         of_projects = {path: file for each in code.values() for path, file in each.project_files.items()}
+        needed = set(own).union(*(each.needed for each in code.values()))
+        withheld = _list_hidden_from_team(of_projects.keys() - needed, run_url)
+        for path in withheld:
+            del of_projects[path]
         # Python may reach a file with or without the symbolic links through which it was found.
         of_projects |= {os.path.realpath(path): file for path, file in of_projects.items()}
         own |= of_projects
         self.skipped = modules.skipped
         self.notes = [note for each in code.values() for note in each.notes]
+        if withheld:
+            self.notes.append(
+                "these files are not frozen, because your colleagues can read the run folder but not the "
+                f"files' folder: {describe_changes(withheld)}. To freeze them, move the project to a folder "
+                "of the team, or use a run folder of your own"
+            )
         self._package = tokenmill_files()
         self._modules = {path.removeprefix("/"): file for path, file in own.items()}
         package = archive_name("tokenmill", self._package)
@@ -161,14 +174,32 @@ class Snapshot:
         return [file for file in configs if is_private(file.status)]
 
 
+def _list_hidden_from_team(paths: Collection[str], run_url: str) -> list[str]:
+    """Return the files that a private folder hides from the team of a shared run; none for other runs."""
+    if not run_url or not storage.is_local(run_url):
+        return []
+    run_dir = str(storage.local_path(run_url))
+    if not is_shared_with_team(run_dir):
+        return []
+    return sorted(path for path in paths if allowed_mode_by_folders([path], run_dir) == 0o600)
+
+
 def store_archive(path: Path, usual: Path, build: Callable[[], bytes], files: Collection[SourceFile]) -> bool:
     """Store an archive with the permissions of ``usual``, less those that one of ``files`` lacks.
+
+    The folders above the files count too. But the team of a shared run can read the archive whatever these
+    folders are, since it needs the code to resume the run.
 
     Returns:
         Whether it has fewer permissions.
     """
     usual_mode = usual.stat().st_mode & 0o666
-    mode = usual_mode & allowed_mode(files)
+    make_folders(str(path.parent))
+    folders_mode = allowed_mode_by_folders([file.path for file in files], str(path.parent))
+    run_dir = path.parent.parent
+    if is_shared_with_team(str(run_dir)):
+        folders_mode |= stat.S_IRGRP
+    mode = usual_mode & allowed_mode(files) & folders_mode
     if not _is_archive(str(path)):
         if mode == usual_mode:
             storage.write_atomic(str(path), build())
