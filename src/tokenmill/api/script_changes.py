@@ -49,5 +49,8 @@ def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOp
     if changes:
         print_note(f"the command runs again, since its code has changed: {describe_changes(changes)}")
     elif not (again or code.has_project_record):
-        print_note("an earlier release ran this command, so only its scripts and their imports are compared")
+        print_note(
+            "an earlier release ran this command, so only its scripts and their imports are compared. "
+            "Its configs and the other files of the project are not"
+        )
     return earlier.repetition + 1 if changes or again else earlier.repetition

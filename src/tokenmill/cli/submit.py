@@ -139,9 +139,9 @@ def submit(
     file = locate_output(run_dir, JOB)
     if has_manifest(folder.url):
         print_warning(
-            "NOTHING RUNS: this command has finished before, and its Python files and the configs that it "
-            f"names are unchanged. Its output is in {file}. To run it again, as after an edit of other "
-            f"configs or of data, add --again. {_SWEEP_HINT}"
+            "NOTHING RUNS: this command has finished before, and no edit was found that makes it run again. "
+            f"Its output is in {file}. To run it again, as after an edit of data or of a file that is not "
+            f"compared, add --again. {_SWEEP_HINT}"
         )
     elif folder.launch_order():
         print_warning(f"This CONTINUES the run {run_dir}, and starts no second copy of it. {_SWEEP_HINT}")

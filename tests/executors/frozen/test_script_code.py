@@ -422,3 +422,17 @@ def test_submit_names_the_outputs_that_another_run_has_overwritten_and_does_not_
     assert Path("results.json").read_text() == "2\n"
     assert "dump.py; out/config.py; results.json. If the command needs one of them, add --again" in messages
     assert "its code has changed" not in messages
+
+
+@pytest.mark.not_quick
+def test_submit_does_not_call_a_config_unchanged_that_an_earlier_release_has_not_recorded():
+    words = ["submit", "--executor", "local", "--run-dir", "../run", "--", "cat", "x.yaml"]
+    write("x.yaml", "width: 1")
+    assert CliRunner().invoke(app, words).exit_code == 0
+    [record] = Path("../run").rglob("modules.json")
+    record.write_text("{}")
+    write("x.yaml", "width: 2")
+    messages = CliRunner().invoke(app, words).stderr
+    assert "NOTHING RUNS" in messages
+    assert "Its configs and the other files of the project are not" in messages
+    assert "unchanged" not in messages
