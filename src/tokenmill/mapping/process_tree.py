@@ -42,6 +42,7 @@ class ProcessTree:
         self._own_sessions = {os.getsid(0)}
         """Those of the worker and its helpers, whose processes have the attempt's tag too."""
         self._hook_folder = hook_folder
+        self._launchers: set[int] = set()
         self._known: dict[int, ProcessFacts] = {}
         self._undelivered: list[tuple[int, set[int]]] = []
         """Each signal so far, with the processes that ran when it was sent and have not had it."""
@@ -87,7 +88,12 @@ class ProcessTree:
         for pid in self._find_processes():
             _send(pid, signal.SIGKILL)
 
-    def reap_orphans(self) -> None:
+    def poll(self) -> None:
+        """Note new launchers, since nodes remove temporary files after some days, and reap orphans."""
+        self._list_launchers()
+        self._reap_orphans()
+
+    def _reap_orphans(self) -> None:
         """Remove the zombies of the processes that this one has adopted."""
         if not _adopts_orphans():
             return
@@ -114,7 +120,8 @@ class ProcessTree:
 
     def _list_launchers(self) -> set[int]:
         files = self._hook_folder.glob(f"{LAUNCHER_PREFIX}*") if self._hook_folder else []
-        return {int(file.name.removeprefix(LAUNCHER_PREFIX)) for file in files}
+        self._launchers |= {int(file.name.removeprefix(LAUNCHER_PREFIX)) for file in files}
+        return self._launchers
 
     def _deliver(self, processes: Mapping[int, ProcessFacts]) -> None:
         launchers = self._list_launchers()

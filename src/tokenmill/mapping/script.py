@@ -244,7 +244,7 @@ class _Rank:
                 self._poll_tree()
             if time.monotonic() > checked_at + _PEER_POLL_SECONDS:
                 checked_at = time.monotonic()
-                self._tree.reap_orphans()
+                self._tree.poll()
                 self._check_peers()
         code = shell.process.returncode
         if code:  # at once, since the other commands will soon fail for the loss of this one
