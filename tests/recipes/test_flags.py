@@ -21,12 +21,13 @@ from tokenmill.editing.completion import complete
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.flags.resources import NodeFacts
-from tokenmill.recipes.flags.translation import translate_flags
+from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, translate_flags
 from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
 from tokenmill.recipes.loading import _TASKS, load_edition, read_draft
+from tokenmill.run_folder.reading import folders_of
 
 GIB = 2**30
 CLUSTER = NodeFacts(cores_per_node=64, gpus_per_node=4)
@@ -765,3 +766,17 @@ def test_the_commands_that_mix_leave_existing_files_alone(project):
         translate("own-model --data a.jsonl:7 b.jsonl:3")
     names = {word for word in caught.value.fix.split() if word.startswith(("weights", "runs/"))}
     assert {name.partition(":")[0] for name in names} == {"weights-2.json", "runs/sources-2"}
+
+
+@pytest.mark.parametrize("name", LATER_COMMAND_OPTIONS)
+@pytest.mark.not_quick
+def test_a_recipe_keeps_a_flag_whose_name_the_commands_have_taken_since(name):
+    Path("own.yaml").write_text(OWN.replace("name: keep", f"name: {name}"))
+    Path("rows.jsonl").write_text('{"text": "A row."}\n')
+    for command, share in [("run own.yaml --data rows.jsonl --run-dir kept", 0.5), ("resume kept", 0.25)]:
+        invoke(f"{command} --executor local --{name} {share}")
+        assert folders_of("kept")["read"].job.config["blocks"][0]["share"] == share
+
+
+def test_other_recipes_leave_such_a_flag_to_the_command():
+    assert "--requeue" in split_words(["dedup", "--requeue"]).own_words

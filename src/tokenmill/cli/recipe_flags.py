@@ -13,15 +13,19 @@ from tokenmill import recipes, storage
 from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
+from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.cli.command import TokenmillCommand, choose_run_dir, command, refuse_usage, show_errors
 from tokenmill.cli.parsing.vocabulary import REPEATING
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.cli.recipe_text import print_recipe_help
 from tokenmill.config import yaml_values
+from tokenmill.errors import TokenmillError
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
+from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, declares_flag, has_config_key
 from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.run_folder.files.paths import is_run
@@ -241,6 +245,23 @@ def _take_values(flag: TypedFlag, rest: list[str], *, has_recipe: bool) -> Typed
     return replace(flag, words=tuple(words))
 
 
+def _list_kept_flags(line: SplitLine, args: Sequence[str], *, is_run_folder: bool) -> list[str]:
+    """Return the typed options of ``LATER_COMMAND_OPTIONS`` that belong to the recipe instead."""
+    typed = {word.partition("=")[0] for word in args}
+    names = [name for name in LATER_COMMAND_OPTIONS if f"--{name}" in typed]
+    if not names or not line.arguments:
+        return []
+    try:
+        if is_run_folder:  # its entries must not be imported before the user has trusted the run
+            values = read_recipe_values(line.arguments[0])
+            return [f"--{name}" for name in names if declares_flag(values, name)]
+        values = yaml_values.load_yaml(recipes.find_recipe(line.arguments[0]))
+        outline = RecipeOutline(values)
+        return [f"--{name}" for name in names if declares_flag(values, name) or has_config_key(outline, name)]
+    except (TokenmillError, OSError):  # the command reports that when it reads the recipe
+        return []
+
+
 class RecipeCommand(TokenmillCommand):
     """A command whose one argument is a recipe, or a run that has one."""
 
@@ -251,9 +272,11 @@ class RecipeCommand(TokenmillCommand):
         for name, each in find_other_names(self.full_name, self.params).items():
             takes_value[name] = is_argument(each) or not each.is_flag
         takes_value.setdefault("--dry-run", False)  # for plan, it has an equivalent, and is no recipe's flag
-        switches = tuple(name for name in takes_value if not takes_value[name])
-        line = ctx.meta["line"] = SplitLine(own_options=tuple(takes_value), switches=switches)
-        own = CommandLine(self.full_name, self.get_params(ctx), args, line.take)
+        line, own = self._split(ctx, args, takes_value)
+        if kept := _list_kept_flags(line, args, is_run_folder=self.name == "resume"):
+            takes_value = {name: value for name, value in takes_value.items() if name not in kept}
+            line, own = self._split(ctx, args, takes_value)
+        ctx.meta["line"] = line
         line.own_words = own.words()
         line.typed = ("tokenmill", str(self.name), *args)
         if self.name == "resume" and line.job_name:
@@ -285,6 +308,14 @@ class RecipeCommand(TokenmillCommand):
                 "Leave it out, since `tokenmill logs RUN` shows the logs, or name the folder with --run-dir.",
             )
         return own
+
+    def _split(
+        self, ctx: Any, args: list[str], takes_value: dict[str, bool]
+    ) -> tuple[SplitLine, CommandLine]:
+        """Divide the words. ``takes_value`` has the command's own options, and whether each needs a value."""
+        switches = tuple(name for name in takes_value if not takes_value[name])
+        line = SplitLine(own_options=tuple(takes_value), switches=switches)
+        return line, CommandLine(self.full_name, self.get_params(ctx), list(args), line.take)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command with its flags at hand."""

@@ -71,6 +71,8 @@ _OWN_NAMES = {
 """Names of other tools -> the input or the declared option that means the same, where a recipe has it."""
 _LATER_ALIASES = ("ngram", "scheduler")
 """In earlier releases these flags set a user's key of that name, so such a key prevails."""
+LATER_COMMAND_OPTIONS = ("after", "dependency", "requeue")
+"""Options that the commands got when recipes could already use these names. Such a recipe keeps its flag."""
 _OWN_VALUES = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}
 
 
@@ -134,6 +136,16 @@ def translate_flags(
     return overrides
 
 
+def declares_flag(values: yaml_values.Values, name: str) -> bool:
+    """Return whether a recipe has an option or an input with this name. No entry is imported for that."""
+    return bool(read_options(values).get(name)) or name in RecipeOutline(values).inputs
+
+
+def has_config_key(outline: RecipeOutline, name: str) -> bool:
+    """Return whether the config of some job has a key with this name."""
+    return any("config" in path and path[-1] == name for path in outline.keys)
+
+
 def _join_trackers(overrides: list[Override]) -> list[Override]:
     """Return the overrides with one list of trackers, to which ``--wandb`` and its like each add."""
     lists = [each for each in overrides if each.key == "tracking.trackers" and isinstance(each.value, list)]
@@ -161,7 +173,7 @@ class _Translator:
         self.presets = {name for name, option in self.declared.items() if option.set}
         self.inputs = name_input_flags(outline)
         for name in self.declared:
-            if f"--{name}" in own:
+            if f"--{name}" in own and name not in LATER_COMMAND_OPTIONS:
                 where = str(outline.values.place.at("options"))
                 raise ConfigError(
                     f"--{name} is an option of the command", where=where, fix="choose another name"
@@ -240,7 +252,7 @@ class _Translator:
         text = " ".join(flag.words)
         if name == "tokens" and TOKEN_COUNT.fullmatch(text) and not os.path.exists(text):
             return "train-tokens" if self.outline.select_jobs("training") else name
-        if name in self.inputs or (name in _LATER_ALIASES and self._has_config_key(name)):
+        if name in self.inputs or (name in _LATER_ALIASES and has_config_key(self.outline, name)):
             return name
         name = find_standard_name(name) or name
         if name == "tasks" and text.isdecimal():  # as in datatrove; no benchmark has such a name
@@ -256,9 +268,6 @@ class _Translator:
             name = "max-length"
         known = {*self.declared, *self.inputs}
         return _OWN_NAMES[name] if name not in known and _OWN_NAMES.get(name) in known else name
-
-    def _has_config_key(self, name: str) -> bool:
-        return any("config" in path and path[-1] == name for path in self.outline.keys)
 
     def _reads_only_prompts(self) -> bool:
         jobs = [self.outline.jobs[name] for name in self.outline.select_jobs("examples")]
