@@ -61,6 +61,27 @@ def test_new_options_neither_start_a_training_from_nothing_nor_repeat_a_finished
     assert submit("--again", "--on-restart=--resume", *TRAIN).stdout == "0\n"
 
 
+@pytest.mark.not_quick
+def test_an_unfinished_run_keeps_its_arguments_and_its_checkpoint():
+    flags = ["--on-restart=--resume", "--checkpoint=ckpt-1"]
+    submit("--max-restarts=0", *flags, *TRAIN, code=1)
+    assert submit(*TRAIN).stdout == "1 --resume\n"
+    assert "also write --resume" in submit(*flags, *TRAIN, "--smaller", code=1).stderr
+    assert submit(*flags, *TRAIN, "--smaller", "--resume").stdout == "0 --smaller --resume\n"
+    assert submit("--again", *flags, *TRAIN).stdout == "0\n"
+
+
+@pytest.mark.slow
+def test_a_job_of_a_recipe_resumes_with_arguments_that_are_added_after_a_failure():
+    job = {"entry": "tokenmill.mapping.script.run", "layout": "gang", "resources": {"max_attempts": 1}}
+    for on_restart, code in [([], 1), (["--resume"], 0)]:
+        job["config"] = {"command": ["python", "train.py"], "on_restart": on_restart}
+        Path("recipe.yaml").write_text(json.dumps({"name": "scripts", "jobs": {"train": job}}))
+        words = ["run", "recipe.yaml", "--executor=local", "--run-dir=run"]
+        assert CliRunner().invoke(app, words).exit_code == code
+    assert Path("run/train.out").read_text().splitlines() == ["0", "1 --resume"]
+
+
 @pytest.mark.slow
 def test_a_failed_restart_names_the_option_for_a_missing_checkpoint():
     assert "--checkpoint PATH" in submit("--on-restart=x", "--", "false", code=1).stderr
@@ -81,11 +102,15 @@ def test_a_command_without_the_new_options_has_the_config_of_release_0_7():
         (["--on-restart=x", "--", "bash", "-ec", "python train.py"], '"$@"'),
         (["--on-restart=x", "--", "bash", "-c", 'python train.py "$@"'], "' bash"),
         (["--on-restart=x", "--", "bash", "train.sh"], "train.sh"),
+        (["--on-restart=x", "--", "bash", "train.sh", "small.yaml"], "train.sh"),
+        (["--on-restart=x", "--checkpoint=train.s?", *TRAIN], "the checkpoint exists already"),
         (["--no-torchrun-variables", "--ntasks=2", *TRAIN], "would have no ranks"),
     ],
 )
 def test_options_that_would_have_no_effect_are_refused(words, message):
-    Path("train.sh").write_text("python train.py")
+    Path("train.sh").write_text(
+        'python train.py  # "$@"' if "small.yaml" not in words else "python train.py $1"
+    )
     assert message in submit(*words, code=1).stderr
 
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+from pool_jobs import wait_for
 from tools.lib.cluster import is_dead, parent_of
 from tools.lib.program import TOKENMILL
 
@@ -138,14 +139,47 @@ def test_a_start_whose_task_was_killed_counts_as_a_start():
 @pytest.mark.slurm
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_slurm")
-def test_lightning_gets_no_notice_on_which_it_would_requeue_a_cancelled_job():
-    Path("lightning.py").touch()
-    Path("train.py").write_text("import lightning" + WORKER)
-    with start("python", "--site=site.yaml", "--partition=cpu", "--signal=USR1@60"):
+@pytest.mark.parametrize("is_installed_program", [False, True])
+def test_lightning_gets_no_notice_on_which_it_would_requeue_a_cancelled_job(is_installed_program):
+    flags = ["--no-torchrun-variables"] if is_installed_program else []
+    if not is_installed_program:
+        Path("lightning.py").touch()
+        Path("train.py").write_text("import lightning" + WORKER)
+    with start("python", "--site=site.yaml", "--partition=cpu", "--signal=USR1@60", *flags):
         subprocess.run([TOKENMILL, "cancel", "run"], check=True)
-    while not is_dead(read_worker()[0]):
-        time.sleep(0.05)
+    wait_for(lambda: is_dead(read_worker()[0]))
     assert set(Path("saved0").read_text().split()) == {"SIGTERM"}
+
+
+WITH_HELPERS = """
+import signal, sys, time
+from pathlib import Path
+if __name__ == "__main__":
+    batches = iter(range(10**6))
+    if sys.argv[1:]:
+        from torch.utils.data import DataLoader
+        batches = iter(DataLoader(range(10**6), num_workers=1, multiprocessing_context=sys.argv[1]))
+    next(batches)
+    received = []
+    signal.signal(signal.SIGUSR1, lambda *_: received.append(1))
+    Path("ready0").touch()
+    while not received:
+        time.sleep(0.05)
+    time.sleep(1)  # a helper that has got the signal too is dead by then
+    print([next(batches) for _ in range(5)], flush=True)
+    Path("saved0").touch()
+"""
+
+
+@pytest.mark.slow_except("tee")
+@pytest.mark.parametrize("ending", ["| tee log", "spawn", "forkserver"], ids=["tee", "spawn", "forkserver"])
+def test_the_helpers_of_a_script_outlive_the_signal(ending, monkeypatch):
+    Path("train.py").write_text(WITH_HELPERS)
+    Path("train.sh").write_text(f"python train.py {ending}")
+    monkeypatch.setitem(COMMANDS, "helpers", ("bash train.sh", 1))
+    with start("helpers", "--signal=USR1@60") as process:
+        process.send_signal(signal.SIGTERM)
+    assert Path("saved0").exists()
 
 
 @pytest.mark.slow
@@ -161,8 +195,7 @@ def test_a_signal_for_the_launcher_alone_keeps_its_effect():
 def test_the_workers_of_torchrun_end_with_a_killed_task():
     with start("torchrun", "--executor=local") as process:
         process.kill()
-    while not is_dead(read_worker()[0]):
-        time.sleep(0.05)
+    wait_for(lambda: is_dead(read_worker()[0]))
 
 
 def test_the_hook_of_launchers_does_not_hide_the_users_sitecustomize(monkeypatch):

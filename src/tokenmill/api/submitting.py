@@ -25,7 +25,7 @@ from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
-from tokenmill.mapping.restarts import check_takes_arguments, count_starts
+from tokenmill.mapping.restarts import check_takes_arguments, has_checkpoint
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -35,6 +35,7 @@ from tokenmill.recipes.references import escape_references
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import entry_name
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
@@ -64,7 +65,11 @@ def load_script(
     _check_program(values.command, placement)
     run_dir = run_dir or name_run(values.command)
     values = replace(values, repetition=choose_repetition(values, run_dir, placement, again=again))
-    values = _continue_last_job(values, run_dir)
+    earlier = _find_same_command(values, run_dir)
+    if earlier is not None:
+        values = _continue_job(values, earlier)
+    elif not again:
+        _refuse_to_overwrite_checkpoint(values)
     job = {
         "entry": entry_name(script.run),
         "layout": "gang",
@@ -104,22 +109,42 @@ def name_run(command: Sequence[str]) -> str:
     return f"runs/{name}-{digest[:8]}"
 
 
-def _continue_last_job(values: ScriptConfig, run_dir: str) -> ScriptConfig:
-    """Return the config with which a command remains the same training, whatever its options are now.
-
-    A new --on-restart makes another job. Its first start must count as a restart, or the script would begin
-    from nothing and overwrite its checkpoint. A command that has finished keeps its job.
-    """
+def _find_same_command(values: ScriptConfig, run_dir: str) -> JobFolder | None:
+    """Return the run's job if it has the same command, folder and repetition, whatever its options are."""
     if not is_run(run_dir):
-        return values
+        return None
     last = folders_of(run_dir)[JOB]
+    return last if yaml_values.build(ScriptConfig, last.job.config, last.url) == values else None
+
+
+def _continue_job(values: ScriptConfig, last: JobFolder) -> ScriptConfig:
+    """Return the config with which a command remains the same training.
+
+    A finished command keeps its job. An unfinished one keeps the options that are not typed again, since
+    without them the script could begin from nothing and overwrite its checkpoint.
+    """
     earlier = yaml_values.build(ScriptConfig, last.job.config, last.url)
-    if earlier != values:  # this compares only the command, its folder and the repetition
-        return values
-    has_same_options = plain(replace(earlier, num_earlier_starts=0)) == plain(values)
-    if has_same_options or last.manifest() is not None:
+    if last.manifest() is not None:
         return earlier
-    return replace(values, num_earlier_starts=earlier.num_earlier_starts + count_starts(last))
+    if not values.on_restart:
+        values = replace(values, on_restart=earlier.on_restart, checkpoint=earlier.checkpoint)
+    if values.torchrun_variables is None:
+        values = replace(values, torchrun_variables=earlier.torchrun_variables)
+    return values
+
+
+def _refuse_to_overwrite_checkpoint(values: ScriptConfig) -> None:
+    """Refuse a first start, which gets no arguments to resume, while the script's checkpoint exists."""
+    if not values.checkpoint or not has_checkpoint(values.checkpoint, values.working_dir):
+        return
+    arguments = shlex.join(values.on_restart)
+    if arguments not in shlex.join(values.command):
+        raise ConfigError(
+            "the checkpoint exists already, and the first start of this command would not resume from it",
+            where=values.checkpoint,
+            fix=f"to continue from it, also write {arguments} at the end of the command; "
+            "to begin from nothing and overwrite it, add --again",
+        )
 
 
 def _check_script(values: ScriptConfig, resources: Resources, placement: PlacementOptions) -> None:

@@ -283,6 +283,28 @@ def _describe_macos_processes() -> dict[int, ProcessFacts]:
     return processes
 
 
+def read_process_name(pid: int) -> str:
+    """Return the short name of a process, which it may have set itself; empty if the process has ended."""
+    if not IS_MACOS:
+        return _read_text(f"/proc/{pid}/comm").strip()
+    import psutil
+
+    with contextlib.suppress(psutil.Error, OSError):
+        return str(psutil.Process(pid).name())
+    return ""
+
+
+def read_command_line(pid: int) -> str:
+    """Return the arguments of a process, joined by spaces; empty if they cannot be read."""
+    if not IS_MACOS:
+        return _read_text(f"/proc/{pid}/cmdline").replace("\0", " ")
+    import psutil
+
+    with contextlib.suppress(psutil.Error, OSError):
+        return " ".join(psutil.Process(pid).cmdline())
+    return ""
+
+
 def adopt_orphans(*, is_on: bool) -> None:
     """Make this process of Linux, in place of init, the parent of descendants that lose their own."""
     import ctypes

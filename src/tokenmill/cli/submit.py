@@ -23,6 +23,7 @@ from tokenmill.cli.command import Output, SetOption, command, print_json_error, 
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.recipe_flags import RecipeCommand, current_line
 from tokenmill.cli.run import serve_torchrun_rank
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.mapping.launchers import find_launcher
 from tokenmill.mapping.lightning import imports_lightning
@@ -127,8 +128,9 @@ def submit(
     num_starts = options.max_restarts + 1
     limits = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
     overrides = [limits, *(options.overrides or ())]
-    script = _build_config(words, options)
-    run = load_script(script, run_dir, placement, line.flags, overrides, again=options.again)
+    typed = _build_config(words, options)
+    run = load_script(typed, run_dir, placement, line.flags, overrides, again=options.again)
+    script = build(ScriptConfig, run.recipe.jobs[0].config, JOB)  # with the options that the run has kept
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if manner.dry_run:
         if not output.quiet:

@@ -6,7 +6,8 @@
           └─ a worker of DataLoader   is a fork, and would end the training before that has saved
 
 A fork, or a process in another group, is left to its parent. If the parent ends first, it gets the signal
-then. A process that starts after the signal, such as the upload of a checkpoint, does not get it.
+then. A process that starts after the signal, such as the upload of a checkpoint, does not get it. Nor does a
+helper such as ``tee``, which the script needs while it saves, and which ends by itself afterwards.
 """
 
 import contextlib
@@ -31,6 +32,9 @@ __all__: list[str] = []
 
 _IDLE_SECONDS = 2.0
 """Time that a launcher without workers has to print their last output, and to end by itself."""
+_HELPER_NAMES = ("tee", "pt_data_worker")
+"""Without ``tee``, the script's next ``print`` fails. The second is the name of a DataLoader's worker."""
+_HELPER_MODULES = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
 
 
 class ProcessTree:
@@ -136,7 +140,8 @@ class ProcessTree:
             # Parents usually have the lower ids. A shell that is signalled after its program has ended
             # would have begun its next line.
             for pid in sorted(waiting & receivers):
-                _send(pid, number)
+                if not _is_helper(pid):
+                    _send(pid, number)
             waiting.intersection_update(processes.keys() - receivers)
 
     def _end_idle_launchers(self, processes: Mapping[int, ProcessFacts]) -> None:
@@ -169,6 +174,14 @@ def tracking_processes(notice: int, *, has_launcher: bool) -> Iterator[ProcessTr
 def _adopts_orphans() -> bool:
     """``proctrack/linuxproc`` would neither signal nor kill a program whose shell has died of the notice."""
     return bool(variable("SLURM_STEP_ID")) and not system.IS_MACOS
+
+
+def _is_helper(pid: int) -> bool:
+    """Return whether a process has nothing to save, and its death would keep the script from saving."""
+    if system.read_process_name(pid) in _HELPER_NAMES:
+        return True
+    command_line = system.read_command_line(pid)
+    return any(f"from {module} import main" in command_line for module in _HELPER_MODULES)
 
 
 def _send(pid: int, number: int) -> None:

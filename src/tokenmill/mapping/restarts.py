@@ -4,25 +4,39 @@ import glob
 import itertools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.frozen.scripts import read_shell_scripts
 from tokenmill.executors.launch import is_queued
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
+from tokenmill.run_folder.reading import list_sibling_folders
 
 __all__: list[str] = []
 
 RESTART_COUNT = "TOKENMILL_RESTART_COUNT"
 """The variable with the number of earlier starts. torchrun sets its own count to 0 in every new job."""
 _SHELLS = ("bash", "sh", "zsh")
-_READS_ARGUMENTS = re.compile(r"\$\{?[@*1-9]|\bgetopts\b")
+_READS_ALL_ARGUMENTS = re.compile(r"\$\{?[@*]|\b(getopts|shift)\b")
+_NUMBERED_ARGUMENT = re.compile(r"\$\{?([1-9])")
+_COMMENT = re.compile(r"(^|\s)#.*")
 
 
-def count_starts(folder: JobFolder, *, except_attempt: str = "") -> int:
-    """Return the number of attempts at a script job so far."""
-    return len({record.attempt for record in folder.shard_history(0)} - {except_attempt})
+def count_starts(folder: JobFolder, is_same_command: Callable[[JobFolder], bool], own_attempt: str) -> int:
+    """Return the number of earlier starts of a script's command since that command last finished.
+
+    Other options, such as a new ``on_restart``, give the command another job folder. Its first start there
+    must count as a restart, or the script would begin from nothing and overwrite its checkpoint.
+    """
+    siblings = [sibling for sibling in list_sibling_folders(folder.url) if is_same_command(sibling)]
+    manifests = [manifest for sibling in siblings if (manifest := sibling.manifest())]
+    finished_at = max((manifest["ended"] for manifest in manifests), default=0.0)
+    attempts = {record.attempt for record in folder.shard_history(0)}
+    for sibling in siblings:
+        attempts |= {record.attempt for record in sibling.shard_history(0) if record.started > finished_at}
+    return len(attempts - {own_attempt})
 
 
 def check_restart_limit(task: Task) -> None:
@@ -58,15 +72,27 @@ def check_takes_arguments(command: Sequence[str], folder: str) -> None:
                 break
             text, *arguments = command[option_at + 1 :]
             # The first word after the text of `bash -c` is the script's name, and no argument.
-            if re.fullmatch(r"-[a-z]*c", option) and not (arguments and _READS_ARGUMENTS.search(text)):
+            passes_on = bool(arguments) and _reads_further_arguments(text, len(arguments) - 1)
+            if re.fullmatch(r"-[a-z]*c", option) and not passes_on:
                 raise ConfigError(
                     f"`{word} {option}` would not pass the arguments of --on-restart on",
                     fix=f"""-- {word} {option} 'python train.py "$@"' {word}""",
                 )
     scripts = read_shell_scripts(command, folder)
-    if scripts and not any(_READS_ARGUMENTS.search(text) for text in scripts.values()):
+    paths = [str(Path(folder, word)) for word in command]
+    passes_on = any(
+        _reads_further_arguments(text, len(command) - 1 - paths.index(path)) for path, text in scripts.items()
+    )
+    if scripts and not passes_on:
         raise ConfigError(
             "the shell script would not pass the arguments of --on-restart on",
             where=", ".join(scripts),
             fix=f'write "$@" after the arguments of your program, or read ${RESTART_COUNT} in the script',
         )
+
+
+def _reads_further_arguments(shell_code: str, num_given: int) -> bool:
+    """Return whether shell code reads arguments beyond those that the command already has."""
+    shell_code = _COMMENT.sub(" ", shell_code)
+    numbers = [int(number) for number in _NUMBERED_ARGUMENT.findall(shell_code)]
+    return bool(_READS_ALL_ARGUMENTS.search(shell_code)) or max(numbers, default=0) > num_given

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass
 
 from tokenmill import storage
 from tokenmill.base.environment import variables
-from tokenmill.config.values import added
+from tokenmill.config.values import added, build
 from tokenmill.errors import ConfigError, GangError, JobError
 from tokenmill.mapping.launchers import (
     add_accelerate_options,
@@ -43,7 +43,7 @@ from tokenmill.mapping.stopping import StopRelay
 from tokenmill.run_folder.changes import record_changes_in_job
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 
 __all__: list[str] = []
 
@@ -81,8 +81,6 @@ class ScriptConfig:
     torchrun_variables: bool | None = added(None, compare=False)
     """Whether the command gets RANK and torchrun's other variables. By default it does, but on SLURM a
     script that imports Lightning does not get TORCHELASTIC_RUN_ID, so that it finds SLURM."""
-    num_earlier_starts: int = added(0, compare=False)
-    """Starts of the same command with other values of the three options above; they count as restarts."""
 
     def __post_init__(self) -> None:
         if not self.command:
@@ -137,9 +135,13 @@ class _Start:
 
 def _decide_start(config: ScriptConfig, task: Task) -> _Start:
     check_restart_limit(task)
-    num_restarts = config.num_earlier_starts + count_starts(
-        open_job_folder(task), except_attempt=task.attempt
-    )
+
+    def is_same_command(other: JobFolder) -> bool:
+        return (
+            other.job.entry == task.job.entry and build(ScriptConfig, other.job.config, other.url) == config
+        )
+
+    num_restarts = count_starts(open_job_folder(task), is_same_command, task.attempt)
     resumes = bool(num_restarts and config.on_restart)
     if resumes and config.checkpoint and not has_checkpoint(config.checkpoint, config.working_dir):
         task.log.warning("nothing matches --checkpoint %s, so --on-restart is left out", config.checkpoint)
@@ -156,7 +158,9 @@ def _run_command(config: ScriptConfig, task: Task, ranks: Mapping[str, str], sta
     script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
 
     environment = _build_environment(config, task, ranks, start)
-    lightning_finds_slurm = start.uses_lightning and finds_slurm(environment)
+    # An installed program that uses Lightning runs without torchrun's variables, and shows no import.
+    may_use_lightning = start.uses_lightning or config.torchrun_variables is False
+    lightning_finds_slurm = may_use_lightning and finds_slurm(environment)
     relay = StopRelay(task, requeues_on_notice=lightning_finds_slurm and notice == signal.SIGUSR1)
     output = ScriptOutput(task, is_on_first_node=ranks["GROUP_RANK"] == "0")
     has_launcher = bool(find_launcher(config.command, config.working_dir))

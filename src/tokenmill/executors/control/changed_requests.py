@@ -106,7 +106,7 @@ def _has_begun(launch: Launch) -> bool:
 def _warn_of_replaced(name: str, launches: list[Launch], run_url: str) -> None:
     if launches and launches[0].folder.job.kind.role == "script":  # both would write the same checkpoints
         raise ConfigError(
-            f"job {name} is still queued or running, with another command or number of tasks",
+            f"job {name} is still queued or running, with another command, number of tasks or --on-restart",
             where=run_url,
             fix=f"tokenmill cancel {shlex.quote(run_url)}, and repeat this command once the job has ended; "
             "to run both, choose another --run-dir",
