@@ -334,6 +334,17 @@ def test_a_call_keeps_its_own_slurm_ids_across_restarts(executor, started, monke
     assert [second[f"SLURM_ARRAY_TASK_{name}"] for name in ("ID", "COUNT", "MAX")] == [1, 2, 1]
 
 
+def test_each_gang_keeps_the_real_id_of_its_own_slurm_job(executor, started, monkeypatch):
+    executor.update_parameters(tasks_per_node=2)
+    calls = executor.map_array(os.getenv, ["SLURM_JOB_ID", "SLURM_JOB_ID"])
+    assert len({group.run_dir for group in started}) == 2
+    for job, real_id in zip(calls, ["66", "67"], strict=True):
+        monkeypatch.setenv("SLURM_JOB_ID", real_id)
+        work(job, array_size=2)
+        assert job.results() == [real_id, real_id]
+        assert job.get_info()["JobIDRaw"] == real_id
+
+
 def test_srun_in_a_call_gets_the_real_job_id(executor, started, monkeypatch):
     Path("bin").mkdir()
     Path("bin/srun").write_text('#!/bin/sh\necho "$SLURM_JOB_ID $1"')

@@ -118,7 +118,9 @@ def mark_pending(group: CallGroup, run_dir: str) -> None:
     """Record the run in which the jobs of a group wait."""
     for job_id in group.job_ids:
         _folders[job_id.partition("_")[0]] = group.folder
-        ids = {"JobID": job_id, "JobIDRaw": str(compute_slurm_id(job_id))}  # sacct's names
+        ids = {"JobID": job_id}  # the keys are sacct's names
+        if not group.request.is_gang:  # a gang records its real id when it starts
+            ids["JobIDRaw"] = str(compute_slurm_id(job_id))
         JobFiles(group.folder, job_id).set_state("PENDING", Run=run_dir, Submit=str(time.time()), **ids)
 
 

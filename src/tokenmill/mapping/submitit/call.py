@@ -124,7 +124,9 @@ def start_call(settings: CallSettings, paths: AttemptPaths, has_timed_out: Calla
         _detach(parent)
         _open_files(paths, stderr_to_stdout=settings.stderr_to_stdout)
         _describe_job(str(paths.job_id), is_gang=settings.is_gang)
-        show_own_ids(str(paths.job_id), settings.array_size, settings.wrapper_folder)
+        show_own_ids(
+            str(paths.job_id), settings.array_size, settings.wrapper_folder, is_gang=settings.is_gang
+        )
         sys.path += [folder for folder in settings.module_folders if folder not in sys.path]
         environments["slurm"] = _Environment()
         environments["slurm"].has_timed_out = has_timed_out

@@ -2,7 +2,7 @@
 
 Programs name folders, seeds and ports after ``SLURM_JOB_ID``, and calls that share a SLURM job would share
 that id. So each call gets a number of its own, which is computed from its submitit id and thus survives a
-restart.
+restart. A gang has a SLURM job to itself, and keeps the real id.
 
 A program may pass the number to ``scancel`` or ``scontrol requeue``, so no real job may have it. SLURM's ids
 have 26 bits, and only in a federation the 6 bits above them hold the number of the cluster. Our numbers would
@@ -57,9 +57,9 @@ def write_srun_wrapper(runs_folder: str) -> str:
     return str(folder)
 
 
-def show_own_ids(job_id: str, array_size: int, wrapper_folder: str) -> None:
+def show_own_ids(job_id: str, array_size: int, wrapper_folder: str, *, is_gang: bool) -> None:
     """Replace the ids of the shared SLURM job in this process's variables by those of a call."""
-    own_id = str(compute_slurm_id(job_id))
+    own_id = variable("SLURM_JOB_ID") if is_gang else str(compute_slurm_id(job_id))
     set_variables({"TOKENMILL_SLURM_JOB_ID": variable("SLURM_JOB_ID"), "TOKENMILL_CALL_JOB_ID": own_id})
     set_variables({"SLURM_JOB_ID": own_id, "SLURM_JOBID": own_id})
 
@@ -79,5 +79,5 @@ def show_own_ids(job_id: str, array_size: int, wrapper_folder: str) -> None:
     # A call that another call has submitted inherits that one's wrapper, which is not the real srun.
     folders = [each for each in variable("PATH").split(os.pathsep) if Path(each).name != _WRAPPER_FOLDER]
     srun = shutil.which("srun", path=os.pathsep.join(folders))
-    if srun and wrapper_folder:
+    if srun and wrapper_folder and not is_gang:
         set_variables({"TOKENMILL_SRUN": srun, "PATH": os.pathsep.join([wrapper_folder, *folders])})

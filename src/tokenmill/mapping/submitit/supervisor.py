@@ -92,8 +92,10 @@ class _Attempt:
     def run(self) -> None:
         self._paths[self._rank].result_pickle.unlink(missing_ok=True)
         if self._rank == 0:
-            nodes = variable("SLURM_JOB_NODELIST")
-            self._files.set_state("RUNNING", NodeList=nodes, SlurmJobID=variable("SLURM_JOB_ID"))
+            facts = {"NodeList": variable("SLURM_JOB_NODELIST"), "SlurmJobID": variable("SLURM_JOB_ID")}
+            if self._settings.is_gang:
+                facts["JobIDRaw"] = facts["SlurmJobID"]
+            self._files.set_state("RUNNING", **facts)
         self._pid = call.start_call(self._settings, self._paths[self._rank], self._has_timed_out)
         try:
             state = self._follow()
