@@ -101,7 +101,7 @@ def path_or_hub(text: str, *, where: str = "", missing: str = "no model here") -
             where=where or text,
             expected=f"the path {storage.absolute(text)}",
             got="no such path",
-            fix="check the path, and the folder in which you give the command",
+            fix="check the path, and the folder in which you run the command",
         )
     url = _look_up(match, text, where or text, missing)
     return _find_quantized(url, quantization, where or text) if quantization else url

@@ -270,5 +270,5 @@ def _incomplete(text: str, run: str, folder: JobFolder, where: str) -> InputErro
         where=f"{where}, run {run}",
         expected="a complete job",
         got=f"{text}: {done}",
-        fix=f"{follow}; when the job is complete, give the same command again",
+        fix=f"{follow}; when the job is complete, run the same command again",
     )

@@ -72,7 +72,7 @@ def list_sample(location: str) -> list[storage.FileInfo]:
         ) from error
     files = [file for file in storage.list_files(str(folder)) if not paths.is_description(file.url)]
     if not files:  # a scratch file system purges old files and leaves their folders
-        fix = "remove this folder, and give the same command again"
+        fix = "remove this folder, and run the same command again"
         raise StorageError(f"the files of {location} are gone from the cache", where=str(folder), fix=fix)
     return files
 

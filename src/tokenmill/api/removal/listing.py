@@ -99,7 +99,7 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
         "it is damaged, and could not be searched": findings.unreadable,
         "its format is not searched; check it yourself, and move it out of the run": extras,
         "it is a symbolic link, which is not followed": files.links,
-        "it is another run; give the command to that one too": files.inner_runs,
+        "it is another run; run the command on that one too": files.inner_runs,
     }
     for reason, paths in reasons.items():
         yield from ({"path": path, "reason": reason} for path in paths if path not in deleted)
