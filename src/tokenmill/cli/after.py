@@ -8,9 +8,10 @@ from tokenmill import storage
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.backends.slurm.executor import SlurmExecutor
-from tokenmill.backends.slurm.follower import list_active_runs, queue_follower
+from tokenmill.backends.slurm.follower import find_typing_time, list_active_runs, queue_follower
 from tokenmill.errors import ConfigError
 from tokenmill.executors.waiting.dependency import JOB_ID
+from tokenmill.executors.waiting.followers import locate_follower_file, read_followers
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []
@@ -19,7 +20,7 @@ __all__: list[str] = []
 def postpone_command(
     awaited: Sequence[str], typed: Sequence[str], placement: PlacementOptions, run_dir: str, output: Output
 ) -> bool:
-    """Queue a job that gives the typed command later, and return True; False if nothing is left to wait for.
+    """Queue a job that runs the typed command later, and return True; False if nothing is left to wait for.
 
     Args:
         awaited: the values of ``--after``, which are folders of runs or ids of SLURM jobs.
@@ -36,28 +37,34 @@ def postpone_command(
     job_ids = [word for word in awaited if JOB_ID.fullmatch(word)]
     run_urls = [storage.absolute(word) for word in awaited if word not in job_ids]
     for run_url in run_urls:
-        if not is_run(run_url):
+        if not (is_run(run_url) or read_followers(run_url)):
             raise ConfigError(
                 "there is no such run to wait for",
                 where="--after",
-                expected="the folder of a run that has been started, or the id of a SLURM job",
+                expected="the folder of a run that has been started or queued, or the id of a SLURM job",
                 got=run_url,
+                fix="check the path, or first run the command that starts that run",
             )
     if not storage.is_local(run_dir):
         raise ConfigError("a run on SLURM needs a folder on a shared file system", got=run_dir)
-    active = list_active_runs(run_urls)
+    typed_at = find_typing_time(run_dir)
+    active = list_active_runs(run_urls, typed_at)
     if not (active or job_ids):
         return False
 
     # SLURM judges its own jobs before the command starts, so only the runs are checked again.
     arguments = [*_without_option(typed), *(f"--after={run_url}" for run_url in active)]
-    stem = f"{storage.local_path(storage.absolute(run_dir))}.after"
-    job_id = queue_follower(executor, arguments, job_ids, active, stem)
+    job_id = queue_follower(executor, arguments, job_ids, active, run_dir, typed_at)
+    log = locate_follower_file(run_dir, "log")
+    conditions = [f"{run_url} is complete" for run_url in active]
+    conditions += [f"job {awaited_id} has succeeded" for awaited_id in job_ids]
     text = (
-        f"SLURM job {job_id} gives this command after {', '.join([*active, *job_ids])}, and writes to "
-        f"{shlex.quote(stem)}.log\nTo take the command back: scancel {job_id}"
+        f"SLURM job {job_id} will run this command after {' and '.join(conditions)}.\n"
+        f"Its log: {shlex.quote(log)}\n"
+        f"To cancel it: scancel {job_id}\n"
+        f"The job ends before the run does. To wait for the run: --after {shlex.quote(run_dir)}"
     )
-    output.show({"run": run_dir, "job_id": job_id, "log": f"{stem}.log"}, lambda: print(text), job_id)
+    output.show({"run": run_dir, "job_id": job_id, "log": log}, lambda: print(text), job_id)
     return True
 
 
@@ -79,7 +86,7 @@ def _make_slurm_executor(placement: PlacementOptions) -> SlurmExecutor:
         )
     if placement.dependency:
         raise ConfigError(
-            "SLURM may have forgotten the jobs of --dependency when the command is given",
+            "SLURM may have forgotten the jobs of --dependency by the time the command runs",
             where="--after, --dependency",
             fix="give each run and each job id with --after",
         )

@@ -41,7 +41,7 @@ class RunOptions(RunMode):
         typer.Option(
             "--after",
             metavar="RUN",
-            help="With --detach, let SLURM give this command once a run or a job id has succeeded, so that "
+            help="With --detach, let SLURM run this command after another run or job has succeeded, so that "
             "the command can read its results. Can be repeated.",
         ),
     ] = None
@@ -106,7 +106,7 @@ def _postpone(
     line = current_line()
     if line.output_file or not (manner.detach or manner.controller != "process"):
         raise ConfigError(
-            "a command that SLURM gives later cannot wait for its run",
+            "a command that SLURM runs later cannot wait for its run",
             where="--after",
             fix="leave out --output FILE" if line.output_file else "add --detach",
         )

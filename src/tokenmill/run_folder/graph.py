@@ -351,14 +351,14 @@ def _describe_places(recipe: Recipe, run_url: str, before: Mapping[str, Any]) ->
 def _describe_contents(recipe: Recipe, before: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys of run.json by which the next command notices edits."""
     if recipe.contents is None:
-        return {
-            key: before.get(key) for key in ("first_contents", "earlier_contents", "file_stamps", "slurm_job")
-        }
+        keys = ("first_contents", "earlier_contents", "file_stamps", "slurm_job", "slurm_job_name")
+        return {key: before.get(key) for key in keys}
     return {
         "first_contents": recipe.contents.first,
         "earlier_contents": recipe.contents.earlier,
         "file_stamps": recipe.contents.stamps,
         "slurm_job": recipe.contents.slurm_job,
+        "slurm_job_name": recipe.contents.slurm_job_name,
     }
 
 

@@ -1,6 +1,8 @@
 """``--dependency`` and ``--after``, on the fake SLURM. Most tests play the gates themselves."""
 
 import json
+import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -12,7 +14,9 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.backends.slurm import controller
-from tokenmill.backends.slurm.commands.awaited_runs import poll_run
+from tokenmill.backends.slurm.commands import awaited_runs
+from tokenmill.backends.slurm.commands.awaited_runs import AwaitedRun, poll_run
+from tokenmill.backends.slurm.commands.headers import parse_headers
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.waiting.dependency import parse_dependency, quote_run, read_open_dependency
@@ -232,6 +236,90 @@ def test_after_leaves_the_command_to_a_job_behind_the_run(held):
     invoke("resume data --executor local")
     invoke(later)
     assert list(Path("run").glob("jobs/*/submissions/*"))
+
+
+def play_follower(run, monkeypatch, code=0):
+    """Run the command of the newest follower of a run, and then take that follower out of the queue."""
+    script = Path(f"{run}.after.sbatch").read_text()
+    name = parse_headers(script)[0]["job-name"]
+    with monkeypatch.context() as patch:
+        patch.setenv("SLURM_JOB_NAME", name)
+        output = invoke(script.partition("tokenmill.cli ")[2], code)
+    slurm(f"scancel --name={name}")
+    return output
+
+
+def queue_after(run, awaited):
+    """Return the id of the follower that will start a run."""
+    return json.loads(invoke(f"{RUN} --run-dir {run} --after {awaited} --detach --json"))["job_id"]
+
+
+def read_conditions(run):
+    return parse_headers(Path(f"{run}.after.sbatch").read_text())[0].get("dependency")
+
+
+def test_after_warns_of_a_job_that_slurm_does_not_list(held, caplog):
+    parent = slurm("sbatch --parsable --hold --wrap true")
+    invoke(f"{RUN} --run-dir run --after {parent} --after 99999 --detach")
+    assert re.findall(r"does not list job (\d+)", caplog.text) == ["99999"]
+
+
+def test_after_waits_for_a_run_that_a_follower_has_yet_to_start(held, monkeypatch):
+    invoke(f"{RUN} --run-dir first --detach")
+    follower = queue_after("second", "first")
+    queue_after("third", "second")
+    assert read_conditions("third") == f"afterany:{follower}"
+
+    play_follower("second", monkeypatch)  # the first run continues, so the follower queues a successor
+    [successor] = poll_run(str(Path("second").absolute())).job_ids
+    play_follower("third", monkeypatch)
+    assert read_conditions("third") == f"afterany:{successor}"
+    invoke(f"{RUN} --run-dir fourth --dependency afterok:second --detach")
+    assert list_queue()["gate"][1] == f"afterany:{successor}"
+
+    slurm(f"scancel {successor}")
+    assert "has failed or was cancelled" in play_follower("third", monkeypatch, code=1)
+
+
+def test_after_waits_only_for_commands_that_were_typed_earlier(held, monkeypatch):
+    parent = slurm("sbatch --parsable --hold --wrap true")
+    invoke("run words.yaml --set lines=lines.jsonl --run-dir first --executor local")
+    follower = queue_after("first", parent)
+    queue_after("second", "first")
+    assert read_conditions("second") == f"afterany:{follower}"
+
+    slurm(f"scancel {follower}")
+    queue_after("first", "second")
+    play_follower("second", monkeypatch)
+    assert Path("second/run.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ({"JobState": "PENDING"}, "active"),
+        ({"JobState": "COMPLETING"}, "active"),
+        ({"JobState": "RUNNING", "Restarts": "2"}, "active"),
+        ({"JobState": "RUNNING"}, "stopped"),
+        ({"JobState": "FAILED", "Restarts": "2"}, "stopped"),
+        ({"JobState": "PENDING", "JobName": "another"}, "stopped"),
+        ({"JobState": "PENDING", "UserId": f"another({os.getuid() + 1})"}, "stopped"),
+    ],
+)
+def test_a_run_is_active_while_its_launcher_is_requeued(held, monkeypatch, changes, state):
+    with monkeypatch.context() as patch:
+        patch.setenv("SLURM_JOB_ID", "77")
+        patch.setenv("SLURM_JOB_NAME", "my launcher")
+        patch.setenv("SLURM_RESTART_COUNT", "1")
+        invoke(f"{RUN} --run-dir run --detach")
+    invoke("cancel run")
+    run_url = str(Path("run").absolute())
+    assert poll_run(run_url).state == "stopped"  # SLURM does not know the job
+
+    fields = {"JobId": "77", "JobName": "my launcher", "UserId": f"me({os.getuid()})", "Restarts": "1"}
+    answer = " ".join(f"{name}={value}" for name, value in (fields | changes).items())
+    monkeypatch.setattr(awaited_runs, "run_client", lambda _: answer)
+    assert poll_run(run_url) == AwaitedRun(state, ("77",) if state == "active" else ())
 
 
 @pytest.mark.slow

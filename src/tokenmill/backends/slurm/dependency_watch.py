@@ -9,14 +9,13 @@ gate behind that job and behind the jobs of the awaited runs.
 """
 
 import math
-import re
 import shlex
 import time
 from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.backends.slurm import controller
-from tokenmill.backends.slurm.commands.awaited_runs import poll_run
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run, warn_of_unknown_jobs
 from tokenmill.backends.slurm.commands.client import cancel_jobs, run_client
 from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.controller import DEPENDENCY_KIND, FULFILLED_MARK, Controller
@@ -30,7 +29,6 @@ from tokenmill.executors.waiting.dependency import (
     write_dependency,
 )
 from tokenmill.executors.waiting.submissions import controllers_of
-from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.reading import driver_of, folders_of
 
 __all__: list[str] = []
@@ -110,7 +108,7 @@ class DependencyWatch:
             if is_controller() or job.token in self._seen_tokens:
                 return replace(dependency, jobs_outcome="failed")
             # A gate records every failure. Since none has, the run was cancelled, and is now resumed.
-        _warn_of_unknown_jobs(dependency.jobs)
+        warn_of_unknown_jobs([job_id for _, job_id in split_conditions(dependency.jobs)])
         token = controller.start_dependency_job(run_url, dependency.jobs, self._executor)
         self._seen_tokens.add(token)
         return replace(dependency, token=token)
@@ -155,16 +153,3 @@ def _cancel_waiting_controllers(run_url: str) -> None:
     waiting = [each for each in controllers_of(run_url) if each.kind in (DEPENDENCY_KIND, "gate")]
     if not is_controller():
         cancel_jobs([Controller(run_url=run_url, kind=each.kind, token=each.token).name for each in waiting])
-
-
-def _warn_of_unknown_jobs(text: str) -> None:
-    """Report the ids that SLURM does not list, since some of its releases take those for fulfilled."""
-    for job_id in dict.fromkeys(re.split(r"\D", target)[0] for _, target in split_conditions(text)):
-        try:
-            run_client(["squeue", "--all", "--noheader", "--states=all", f"--jobs={job_id}", "--format=%i"])
-        except SubmissionError as error:
-            if "Invalid job id" in error.got:
-                warn_once(
-                    f"SLURM does not list job {job_id} of the dependency. If the id is wrong, or the job has "
-                    "ended some minutes ago, SLURM may start the run whatever became of that job"
-                )

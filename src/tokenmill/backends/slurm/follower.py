@@ -1,4 +1,4 @@
-"""The small SLURM job that gives a command later, when other jobs have succeeded and other runs are complete.
+"""The small SLURM job that runs a command after other jobs have succeeded and other runs are complete.
 
 A run cannot be made before its inputs exist, so a command that reads an unfinished run has to wait as a
 whole. The command checks the runs again, and queues another follower if one of them still continues.
@@ -7,16 +7,27 @@ whole. The command checks the runs again, and queues another follower if one of 
 import math
 import os
 import shlex
+import time
 from collections.abc import Sequence
 
-from tokenmill.backends.slurm.commands.awaited_runs import poll_run
+from tokenmill.backends.slurm.commands.awaited_runs import poll_run, warn_of_unknown_jobs
 from tokenmill.backends.slurm.commands.client import submit
 from tokenmill.backends.slurm.commands.clusters import on_cluster
+from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.backends.slurm.controller import REMOTE_POLLS, SIZE, Submitter
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
 from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, Flags, escaped, header_line, setup_lines
 from tokenmill.base.child_python import python_command
+from tokenmill.base.environment import variable
 from tokenmill.errors import JobError
+from tokenmill.executors.waiting.followers import (
+    Follower,
+    locate_follower_file,
+    read_followers,
+    write_followers,
+)
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.storage.sharing import user_name
 
 __all__: list[str] = []
 
@@ -24,25 +35,49 @@ _MAX_SECONDS = 3600
 """Time limit of a follower, whose command may have to download a model or to list a crawl."""
 
 
-def list_active_runs(run_urls: Sequence[str]) -> list[str]:
-    """Return the runs that are not complete yet.
+def find_typing_time(run_dir: str) -> float:
+    """Return when the command for a run was typed, which is now unless a follower runs the command."""
+    for follower in read_followers(run_dir):
+        if _is_this_job(follower):
+            return follower.typed_at
+    return time.time()
+
+
+def _is_this_job(follower: Follower) -> bool:
+    return follower.token == read_token(variable("SLURM_JOB_NAME"))
+
+
+def list_active_runs(run_urls: Sequence[str], typed_at: float) -> list[str]:
+    """Return the runs that are not complete yet, or that a command typed before ``typed_at`` will start.
 
     Raises:
         JobError: one of them has stopped.
     """
-    states = {run_url: poll_run(run_url).state for run_url in run_urls}
+    states = {run_url: poll_run(run_url, typed_at).state for run_url in run_urls}
     for run_url, state in states.items():
+        if state == "stopped" and not is_run(run_url):
+            raise JobError(
+                "the SLURM job that was to start the awaited run has failed or was cancelled",
+                where=f"--after {run_url}",
+                fix=f"read {locate_follower_file(run_url, 'log')} if it exists; "
+                "then run the command of that run again, and then this command",
+            )
         if state == "stopped":
             raise JobError(
                 "the awaited run has stopped before it was complete, so this command starts nothing",
                 where=f"--after {run_url}",
-                fix=f"tokenmill resume {shlex.quote(run_url)} --detach; then give this command again",
+                fix=f"tokenmill resume {shlex.quote(run_url)} --detach; then run this command again",
             )
     return [run_url for run_url, state in states.items() if state == "active"]
 
 
 def queue_follower(
-    executor: Submitter, arguments: Sequence[str], job_ids: Sequence[str], run_urls: Sequence[str], stem: str
+    executor: Submitter,
+    arguments: Sequence[str],
+    job_ids: Sequence[str],
+    run_urls: Sequence[str],
+    run_dir: str,
+    typed_at: float,
 ) -> str:
     """Submit a follower in the current folder and environment, and return its job id.
 
@@ -51,24 +86,35 @@ def queue_follower(
         arguments: the words after ``tokenmill``.
         job_ids: SLURM jobs that must succeed first.
         run_urls: runs after whose present jobs the follower starts.
-        stem: path of its script and its log, without the endings ``.sbatch`` and ``.log``.
+        run_dir: the folder of the run that the command will start.
+        typed_at: the result of ``find_typing_time``.
 
     Raises:
         SubmissionError: SLURM refused.
     """
     site = executor.fitted_site.for_controller()
-    name = f"{NAME_PREFIX}-after-{os.urandom(4).hex()}-c0"
+    follower = Follower(
+        token=os.urandom(4).hex(),
+        owner=user_name(os.getuid()),
+        cluster="",
+        route=site.cluster,
+        typed_at=typed_at,
+    )
+    name = f"{NAME_PREFIX}-after-{follower.token}-c0"
+    script_path = locate_follower_file(run_dir, "sbatch")
     flags: Flags = {
         "job-name": name,
-        "output": f"{escaped(stem)}.log",
+        "output": escaped(locate_follower_file(run_dir, "log")),
         "open-mode": "append",
         "export": "ALL",
         "requeue": True,
         "kill-on-invalid-dep": "yes",
     }
     with on_cluster(site.cluster):
+        warn_of_unknown_jobs(job_ids)
         conditions = [f"afterok:{job_id}" for job_id in job_ids]
-        for run in map(poll_run, run_urls):
+        for run_url in run_urls:
+            run = poll_run(run_url, typed_at)
             conditions += [f"afterany:{job_id}" for job_id in run.job_ids]
             if run.state == "active" and not run.job_ids:  # as if it runs on a login node or another cluster
                 flags["begin"] = f"now+{math.ceil(REMOTE_POLLS * executor.poll_seconds)}"
@@ -78,8 +124,15 @@ def queue_follower(
         flags = request_flags(Need(kind="controller", part=SIZE, seconds=seconds), site, flags)
         command = python_command("-u", "-m", "tokenmill.cli", *arguments, python=site.python)
         lines = ["#!/bin/bash", *(header_line(*flag) for flag in flags.items()), *setup_lines(site)]
-        _write_private(f"{stem}.sbatch", "\n".join([*lines, f"exec {shlex.join(command)}", ""]))
-        return submit(name, f"{stem}.sbatch", "of --after")
+        _write_private(script_path, "\n".join([*lines, f"exec {shlex.join(command)}", ""]))
+        _record_follower(run_dir, follower)
+        return submit(name, script_path, "of --after")
+
+
+def _record_follower(run_dir: str, new: Follower) -> None:
+    """Add a follower to the run's record, and drop those of the same command that have ended."""
+    kept = [old for old in read_followers(run_dir) if old.typed_at != new.typed_at or _is_this_job(old)]
+    write_followers(run_dir, [*kept, new])
 
 
 def _write_private(path: str, text: str) -> None:

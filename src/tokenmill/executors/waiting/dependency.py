@@ -14,6 +14,7 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
+from tokenmill.executors.waiting.followers import read_followers
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []
@@ -90,7 +91,7 @@ def parse_dependency(text: str) -> RunDependency:
             jobs.append(f"{kind}:{target}")
             continue
         run_url = storage.absolute(urllib.parse.unquote(target))
-        if not is_run(run_url):
+        if not (is_run(run_url) or read_followers(run_url)):
             raise _refuse(text, f"{target} is neither a job id nor the folder of a run that has been started")
         if kind not in RUN_KINDS or "?" in text:
             raise _refuse(text, f"a run takes only {', '.join(RUN_KINDS)}, in conditions joined with ,")

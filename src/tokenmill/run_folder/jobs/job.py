@@ -367,6 +367,8 @@ class InputContents:
     """The digests of the models' large files, which spare the next command their hashing."""
     slurm_job: str = ""
     """The id and the restart count of the SLURM job in which the command runs, if any."""
+    slurm_job_name: str = ""
+    """The name of that SLURM job, which tells it from a later job with the same id."""
     warnings: tuple[str, ...] = ()
     """A sentence for each edited input whose earlier work is kept."""
 

@@ -2,20 +2,34 @@
 
 No SLURM job stands for a whole run, since a run submits again after time limits and failures. So a waiting
 job starts after the run's present jobs, checks the run, and queues a successor if the run continues.
+
+Two jobs that are not the run's own also keep it active: a follower that has yet to start the run, and a
+launcher, which is a batch job of the user that drives the run and may be requeued.
 """
 
+import math
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
+from tokenmill import storage
+from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.clusters import current_cluster
 from tokenmill.backends.slurm.commands.queue_view import QueueView
+from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.dependency import read_open_dependency
+from tokenmill.executors.waiting.followers import read_followers
 from tokenmill.executors.waiting.submissions import controllers_of, list_open_submissions
-from tokenmill.run_folder.files.paths import has_manifest, is_run
-from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of
+from tokenmill.run_folder.files.events import warn_once
+from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
+from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of, read_run
 
 __all__: list[str] = []
+
+_WAITING_STATES = {"PENDING", "COMPLETING", "REQUEUED", "REQUEUE_HOLD", "SPECIAL_EXIT"}
+"""The states of a job between two starts. A job that ends for good also passes through COMPLETING."""
+_STARTED_STATES = {"CONFIGURING", "RUNNING", "SUSPENDED", "SIGNALING", "RESIZING"}
 
 
 @dataclass(frozen=True)
@@ -28,10 +42,21 @@ class AwaitedRun:
     """Its jobs in the queue of the current cluster."""
 
 
-def poll_run(run_url: str) -> AwaitedRun:
-    """Return the state of a run. It counts as active as long as SLURM does not show that it has stopped."""
+def poll_run(run_url: str, typed_at: float | None = None) -> AwaitedRun:
+    """Return the state of a run. It counts as active as long as SLURM does not show that it has stopped.
+
+    Args:
+        run_url: the folder of the run, which a follower may have yet to create.
+        typed_at: when the waiting command was typed. Only the followers of earlier commands count, so two
+            commands never wait for each other. With None, followers count only until the run exists.
+    """
+    if typed_at is None:
+        typed_at = -math.inf if is_run(run_url) else math.inf
+    if postponed := _poll_followers(run_url, typed_at):
+        return postponed
     if not is_run(run_url):
         return AwaitedRun("stopped")
+    record = read_run(run_url)
     # A driver submits jobs before it leaves, and a job writes its manifest before it leaves the queue. In
     # this order, no step from one to the next is missed.
     has_driver = driver_of(run_url) is not None
@@ -51,9 +76,78 @@ def poll_run(run_url: str) -> AwaitedRun:
         return AwaitedRun("complete")
     # A controller may have submitted its successor and ended between our listing and SLURM's answer.
     has_successor = any(each.token not in queue.submissions for each in controllers_of(run_url))
-    if has_driver or is_unknown or is_queued or has_successor:
+    try:
+        job_ids.update(_find_launcher(run_url, record, has_driver=has_driver))
+    except SubmissionError as error:
+        if error.tag == "no_answer":  # otherwise, SLURM has forgotten the job
+            is_unknown = True
+    if has_driver or is_unknown or is_queued or has_successor or job_ids:
         return AwaitedRun("active", tuple(sorted(job_ids, key=int)))
     return AwaitedRun("stopped")
+
+
+def _poll_followers(run_url: str, typed_at: float) -> AwaitedRun | None:
+    """Return an active run if the follower of an earlier command may still start it, and else None."""
+    followers = [follower for follower in read_followers(run_url) if follower.typed_at < typed_at]
+    if not followers:
+        return None
+    queue = QueueView(lambda: followers, timeout_seconds=None)
+    if queue.listed is None:
+        return AwaitedRun("active")
+    queued = [follower for follower in followers if follower.token in queue.listed]
+    if queued:
+        tokens = [follower.token for follower in queued if follower.route == current_cluster()]
+        return AwaitedRun("active", tuple(job.job_id for token in tokens for job in queue.listed[token]))
+    # A follower may have submitted its successor and ended between our reading and SLURM's answer.
+    if any(later.typed_at < typed_at and later not in followers for later in read_followers(run_url)):
+        return AwaitedRun("active")
+    return None
+
+
+def _find_launcher(run_url: str, record: dict[str, Any], *, has_driver: bool) -> list[str]:
+    """Return the id of the batch job that drives a run or will do so again, if there is such a job.
+
+    Args:
+        run_url: the folder of the run.
+        record: its run.json, read before the driver was checked, since a restarted launcher rewrites it.
+        has_driver: whether a driver works on the run.
+
+    Raises:
+        SubmissionError: SLURM does not answer, or does not know the job that last started the run.
+    """
+    job_id, _, restart_count = record.get("slurm_job", "").partition(" ")
+    if not job_id or not storage.is_local(run_url):
+        return []
+    answer = run_client(["scontrol", "--oneliner", "show", "job", job_id])
+    # The id of an array's last task lists all of its tasks.
+    line = next((line for line in answer.splitlines() if line.startswith(f"JobId={job_id} ")), "")
+    # A job's comment or command may contain such words too, but those are printed later.
+    fields = dict(reversed(re.findall(r"(?<!\S)(\w+)=(\S*)", line)))
+
+    # SLURM reuses ids, and other clusters have the same ones.
+    owner_id = storage.local_path(locate_run_file(run_url)).stat().st_uid
+    has_same_owner = fields.get("UserId", "").endswith(f"({owner_id})")
+    has_same_name = f" JobName={record.get('slurm_job_name', '')} " in line
+    if not (has_same_owner and has_same_name) or fields.get("BatchFlag") == "0":
+        return []
+
+    # After a requeue, the script runs its earlier commands first. Without one, it has left the run behind.
+    is_restarted = int(fields.get("Restarts", "0")) > int(restart_count or "0")
+    is_working = fields["JobState"] in _STARTED_STATES and (has_driver or is_restarted)
+    return [job_id] if is_working or fields["JobState"] in _WAITING_STATES else []
+
+
+def warn_of_unknown_jobs(job_ids: Sequence[str]) -> None:
+    """Report the awaited jobs that SLURM does not list, since some of its releases take them for done."""
+    for job_id in dict.fromkeys(re.split(r"\D", job_id)[0] for job_id in job_ids):
+        try:
+            run_client(["squeue", "--all", "--noheader", "--states=all", f"--jobs={job_id}", "--format=%i"])
+        except SubmissionError as error:
+            if "Invalid job id" in error.got:
+                warn_once(
+                    f"SLURM does not list job {job_id} of the dependency. If the id is wrong, or the job has "
+                    "ended some minutes ago, SLURM may start the run whatever became of that job"
+                )
 
 
 def list_dependency_ids(run_url: str) -> list[str]:
