@@ -770,10 +770,9 @@ def test_the_commands_that_mix_leave_existing_files_alone(project):
 
 @pytest.mark.parametrize("name", LATER_COMMAND_OPTIONS)
 @pytest.mark.not_quick
-def test_a_recipe_keeps_a_flag_whose_name_the_commands_have_taken_since(name):
+def test_a_recipe_keeps_a_flag_whose_name_the_commands_have_taken_since(project, name):
     Path("own.yaml").write_text(OWN.replace("name: keep", f"name: {name}"))
-    Path("rows.jsonl").write_text('{"text": "A row."}\n')
-    for command, share in [("run own.yaml --data rows.jsonl --run-dir kept", 0.5), ("resume kept", 0.25)]:
+    for command, share in [("run own.yaml --data a.jsonl --run-dir kept", 0.5), ("resume kept", 0.25)]:
         invoke(f"{command} --executor local --{name} {share}")
         assert folders_of("kept")["read"].job.config["blocks"][0]["share"] == share
 
