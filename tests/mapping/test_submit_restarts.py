@@ -12,6 +12,7 @@ from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.submitting import load_script
 from tokenmill.cli import app
 from tokenmill.mapping.lightning import imports_lightning
+from tokenmill.mapping.restarts import find_checkpoint
 
 FAILS_ONCE = """
 import os, sys
@@ -43,13 +44,22 @@ def submit(*words, code=0, place="--executor=local"):
     ("flags", "second_line"),
     [
         pytest.param([], "1 --resume a b", id="always"),
-        pytest.param(["--checkpoint=ckpt-*"], "1 --resume a b", id="glob"),
+        pytest.param(
+            ["--checkpoint=ckpt-*", "--on-restart={checkpoint}"], "1 --resume a b ckpt-1", id="glob"
+        ),
         pytest.param(["--checkpoint=other"], "1", id="missing"),
     ],
 )
 def test_a_restart_gets_the_arguments_if_the_checkpoint_exists(flags, second_line):
     result = submit("--on-restart", "--resume 'a b'", *flags, *TRAIN)
     assert result.stdout.splitlines() == ["0", second_line]
+
+
+def test_the_checkpoint_of_a_glob_is_the_one_that_was_written_last(tmp_path):
+    for number, name in enumerate(["step_950", "step_1000"]):
+        Path(name).mkdir()
+        os.utime(name, (number, number))
+    assert find_checkpoint("step_*", str(tmp_path)) == "step_1000"
 
 
 @pytest.mark.not_quick
@@ -97,6 +107,8 @@ def test_a_command_without_the_new_options_has_the_config_of_release_0_7():
     [
         (["--on-restart=", *TRAIN], "there are no arguments"),
         (["--on-restart='a", *TRAIN], "no closing quotation"),
+        (["--on-restart={checkpoint}", *TRAIN], "none is named"),
+        (["--on-restart=--from=out/*", "--checkpoint=out/*", *TRAIN], "write {checkpoint}"),
         (["--checkpoint=out", *TRAIN], "--on-restart=--resume"),
         (["--on-restart=x", "--checkpoint=s3://bucket/out", *TRAIN], "not a path"),
         (["--on-restart=x", "--", "bash", "-ec", "python train.py"], '"$@"'),
@@ -119,7 +131,9 @@ def test_options_that_would_have_no_effect_are_refused(words, message):
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        pytest.param([], ["RESTARTED after its time limit of 60 min", "--signal USR1@300"], id="lightning"),
+        pytest.param(
+            [], ["RESTARTED after its time limit of at most 60 min", "--signal USR1@300"], id="lightning"
+        ),
         pytest.param(["--on-restart=-r", "--checkpoint=out"], ["If out exists, a restart appends: -r"]),
         pytest.param(["--max-restarts=0"], ["not restarted"]),
     ],

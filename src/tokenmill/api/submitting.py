@@ -25,7 +25,7 @@ from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
-from tokenmill.mapping.restarts import check_takes_arguments, has_checkpoint
+from tokenmill.mapping.restarts import check_takes_arguments, fill_arguments, find_checkpoint
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -135,13 +135,14 @@ def _continue_job(values: ScriptConfig, last: JobFolder) -> ScriptConfig:
 
 def _refuse_to_overwrite_checkpoint(values: ScriptConfig) -> None:
     """Refuse a first start, which gets no arguments to resume, while the script's checkpoint exists."""
-    if not values.checkpoint or not has_checkpoint(values.checkpoint, values.working_dir):
+    path = find_checkpoint(values.checkpoint, values.working_dir) if values.checkpoint else ""
+    if not path:
         return
-    arguments = shlex.join(values.on_restart)
+    arguments = shlex.join(fill_arguments(values.on_restart, path))
     if arguments not in shlex.join(values.command):
         raise ConfigError(
             "the checkpoint exists already, and the first start of this command would not resume from it",
-            where=values.checkpoint,
+            where=path,
             fix=f"to continue from it, also write {arguments} at the end of the command; "
             "to begin from nothing and overwrite it, add --again",
         )

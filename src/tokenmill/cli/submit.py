@@ -64,7 +64,8 @@ class _Options:
         typer.Option(
             "--checkpoint",
             metavar="PATH",
-            help="A path or a glob. A restart gets the arguments of --on-restart only if it exists.",
+            help="A path or a glob. A restart gets the arguments of --on-restart only if it exists. "
+            "There, {checkpoint} stands for the newest match.",
         ),
     ] = ""
     torchrun_variables: Annotated[
@@ -197,7 +198,7 @@ def _announce_restarts(run: RecipeRun, script: ScriptConfig, placement: Placemen
     if not uses_sbatch(placement):
         return
     job = run.recipe.jobs[0]
-    time_limit = f"its time limit of {job.resources.time_seconds / 60:g} min"
+    time_limit = f"its time limit of at most {job.resources.time_seconds / 60:g} min"
     max_restarts = job.resources.max_lost - 1
     if not max_restarts:
         print_warning(f"The script is not restarted. It fails at {time_limit}.")

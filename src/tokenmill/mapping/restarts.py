@@ -1,5 +1,6 @@
 """The restarts of a script: their count, their limit, and the arguments with which the script resumes."""
 
+import contextlib
 import glob
 import itertools
 import os
@@ -18,6 +19,8 @@ __all__: list[str] = []
 
 RESTART_COUNT = "TOKENMILL_RESTART_COUNT"
 """The variable with the number of earlier starts. torchrun sets its own count to 0 in every new job."""
+CHECKPOINT_PLACEHOLDER = "{checkpoint}"
+"""Stands for the newest match of ``checkpoint`` in the arguments of a restart."""
 _SHELLS = ("bash", "sh", "zsh")
 _READS_ALL_ARGUMENTS = re.compile(r"\$\{?[@*]|\b(getopts|shift)\b")
 _NUMBERED_ARGUMENT = re.compile(r"\$\{?([1-9])")
@@ -54,12 +57,24 @@ def check_restart_limit(task: Task) -> None:
         )
 
 
-def has_checkpoint(pattern: str, folder: str) -> bool:
-    """Return whether a path or a glob names something that exists; a relative one begins in ``folder``."""
+def find_checkpoint(pattern: str, folder: str) -> str:
+    """Return the path that a path or a glob names, and of several the one that was modified last.
+
+    A relative pattern begins in ``folder``, and so does its result. The result is empty if nothing matches.
+    """
     path = os.path.expanduser(pattern)
-    return os.path.exists(os.path.join(folder, path)) or any(
-        glob.iglob(path, root_dir=folder, recursive=True)
-    )
+    if os.path.exists(os.path.join(folder, path)):
+        return path
+    modified_at = {}
+    for match in glob.iglob(path, root_dir=folder, recursive=True):
+        with contextlib.suppress(OSError):  # the script may be deleting an old checkpoint
+            modified_at[match] = os.path.getmtime(os.path.join(folder, match))
+    return max(sorted(modified_at, reverse=True), key=modified_at.__getitem__, default="")
+
+
+def fill_arguments(on_restart: Sequence[str], checkpoint_path: str) -> list[str]:
+    """Return the arguments of a restart, with the path of the checkpoint in place of its placeholder."""
+    return [word.replace(CHECKPOINT_PLACEHOLDER, checkpoint_path) for word in on_restart]
 
 
 def check_takes_arguments(command: Sequence[str], folder: str) -> None:

@@ -30,11 +30,13 @@ from tokenmill.mapping.lightning import finds_slurm, imports_lightning, would_fi
 from tokenmill.mapping.process_tree import ProcessTree, tracking_processes
 from tokenmill.mapping.rank_variables import find_rank_variables, omit_torchrun_variables
 from tokenmill.mapping.restarts import (
+    CHECKPOINT_PLACEHOLDER,
     RESTART_COUNT,
     check_restart_limit,
     check_takes_arguments,
     count_starts,
-    has_checkpoint,
+    fill_arguments,
+    find_checkpoint,
 )
 from tokenmill.mapping.script_output import ScriptOutput
 from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
@@ -77,7 +79,8 @@ class ScriptConfig:
     on_restart: tuple[str, ...] = added((), compare=False)
     """Arguments that are appended to the command at every start but the first, such as [--resume]."""
     checkpoint: str = added("", compare=False)
-    """A path or a glob. While nothing matches it, a restart does not get the arguments of ``on_restart``."""
+    """A path or a glob. While nothing matches it, a restart does not get the arguments of ``on_restart``.
+    In those, {checkpoint} stands for the newest match."""
     torchrun_variables: bool | None = added(None, compare=False)
     """Whether the command gets RANK and torchrun's other variables. By default it does, but on SLURM a
     script that imports Lightning does not get TORCHELASTIC_RUN_ID, so that it finds SLURM."""
@@ -91,10 +94,28 @@ class ScriptConfig:
                 where="checkpoint",
                 fix="add the arguments with which your script resumes, as in --on-restart=--resume",
             )
+        self._check_placeholder()
         if "://" in self.checkpoint:
             fix = "name a file that your script writes on the shared file system when it saves"
             raise ConfigError("not a path", where="checkpoint", got=self.checkpoint, fix=fix)
         object.__setattr__(self, "working_dir", os.path.abspath(self.working_dir))
+
+    def _check_placeholder(self) -> None:
+        """Find a mistake now that would otherwise show only at the first restart."""
+        arguments = " ".join(self.on_restart)
+        if CHECKPOINT_PLACEHOLDER in arguments and not self.checkpoint:
+            raise ConfigError(
+                f"{CHECKPOINT_PLACEHOLDER} stands for a checkpoint, and none is named",
+                where="on_restart",
+                fix="add a path or a glob, as in --checkpoint 'out/step_*'",
+            )
+        if "*" in self.checkpoint and self.checkpoint in arguments:
+            raise ConfigError(
+                "no shell expands the glob in the arguments of a restart",
+                where="on_restart",
+                got=self.checkpoint,
+                fix=f"write {CHECKPOINT_PLACEHOLDER} in its place, which stands for the newest match",
+            )
 
 
 @role("script")
@@ -128,8 +149,8 @@ class _Start:
     """The facts that rank 0 finds for all ranks, so that they start the command in the same way."""
 
     num_restarts: int
-    resumes: bool
-    """Whether the command gets the arguments of ``on_restart``."""
+    arguments: list[str]
+    """Those of ``on_restart`` if this start resumes, and otherwise none."""
     uses_lightning: bool
 
 
@@ -142,17 +163,24 @@ def _decide_start(config: ScriptConfig, task: Task) -> _Start:
         )
 
     num_restarts = count_starts(open_job_folder(task), is_same_command, task.attempt)
-    resumes = bool(num_restarts and config.on_restart)
-    if resumes and config.checkpoint and not has_checkpoint(config.checkpoint, config.working_dir):
+    arguments = _choose_restart_arguments(config, task) if num_restarts else []
+    return _Start(num_restarts=num_restarts, arguments=arguments, uses_lightning=imports_lightning(task.job))
+
+
+def _choose_restart_arguments(config: ScriptConfig, task: Task) -> list[str]:
+    if not config.checkpoint:
+        return list(config.on_restart)
+    path = find_checkpoint(config.checkpoint, config.working_dir)
+    if not path:
         task.log.warning("nothing matches --checkpoint %s, so --on-restart is left out", config.checkpoint)
-        resumes = False
-    return _Start(num_restarts=num_restarts, resumes=resumes, uses_lightning=imports_lightning(task.job))
+        return []
+    return fill_arguments(config.on_restart, path)
 
 
 def _run_command(config: ScriptConfig, task: Task, ranks: Mapping[str, str], start: _Start) -> None:
     command = add_accelerate_options(config.command, ranks, task.job.resources.gpus)
-    if start.resumes:
-        command += config.on_restart
+    if start.arguments:
+        command += tuple(start.arguments)
         task.log.info("restart %d runs: %s", start.num_restarts, shlex.join(command))
     notice = task.job.resources.notice.number
     script = ignore_early_notice(f"exec {shlex.join(command)} 2>&1", notice)
@@ -171,7 +199,7 @@ def _run_command(config: ScriptConfig, task: Task, ranks: Mapping[str, str], sta
         with starting_user_code(starting, notice) as shell, contextlib.closing(output):
             code = rank.follow(shell)
 
-    may_lack_checkpoint = start.resumes and not config.checkpoint
+    may_lack_checkpoint = bool(start.arguments) and not config.checkpoint
     rank.finish(code, output.tail, fix=_NO_CHECKPOINT_FIX if may_lack_checkpoint else "")
 
 
