@@ -3,6 +3,7 @@
 import tempfile
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from made_up_allocation import MadeUpAllocation
@@ -10,7 +11,7 @@ from pool_jobs import wait_for
 from sharing_jobs import make_job, make_recipe
 
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, save_placement
-from tokenmill.backends.slurm.allocation import requeue, steps
+from tokenmill.backends.slurm.allocation import progress, requeue, steps
 from tokenmill.backends.slurm.allocation.executor import AllocationExecutor
 from tokenmill.errors import ConfigError, JobError, SubmissionError
 from tokenmill.executors.control.preparation import prepare_run
@@ -24,6 +25,7 @@ from tokenmill.run_folder.ledger import JobFolder
 pytestmark = pytest.mark.not_quick
 
 NO_PROGRESS = "has finished no shard and saved no new checkpoint"
+FROM_THE_START = "has again begun its work from the start"
 
 
 @pytest.fixture(autouse=True)
@@ -40,12 +42,12 @@ class Command:
     """One command of a batch script, with one job whose tasks only sleep."""
 
     def __init__(self, run: Path, *, ranks=0, role="", requeues=True, **resources):
+        self.executor = AllocationExecutor(Site(name="s"), requeue=requeues)
         job = make_job(run, "a", count=2, ranks=ranks, resources=resources)
         recipe = make_recipe(replace(job, declared_kind=JobKind(role=role)) if role else job)
         nodes = lay_out(recipe, str(run))
         prepare_run(recipe, str(run), nodes, retry_failed=False, is_successor=False)
         self.folder = nodes["a"].folder
-        self.executor = AllocationExecutor(Site(name="s"), requeue=requeues)
         self.launch = None
 
     def start(self):
@@ -58,6 +60,11 @@ class Command:
         checkpoint = Path(self.folder.at("progress", f"step-{step:06d}"))
         checkpoint.mkdir(parents=True)
         (checkpoint / ("index.json" if is_complete else "part")).touch()
+
+    def end_with_progress(self, step=2):
+        self.start().save(step)
+        self.executor.cancel([self.launch])
+        self.executor.end_helpers()
 
     def reach_time_limit(self):
         """Return the error of the driver. After a requeue, a real SLURM would have ended it before."""
@@ -158,13 +165,56 @@ def test_a_task_of_a_job_array_requeues_only_itself(slurm, tmp_path, monkeypatch
 
 
 def test_the_progress_of_an_earlier_command_counts_once(slurm, tmp_path):
-    first = Command(tmp_path / "first", ranks=1).start()
-    first.save(2)
-    first.executor.cancel([first.launch])
-    first.executor.end_helpers()
+    Command(tmp_path / "first", ranks=1).end_with_progress()
     Command(tmp_path / "second").start().reach_time_limit()
     assert NO_PROGRESS in Command(tmp_path / "second").start().reach_time_limit()
     assert slurm.requeued == ["7"]
+
+
+def test_an_earlier_command_gives_a_script_no_further_restarts(slurm, tmp_path):
+    Command(tmp_path / "first", ranks=1).end_with_progress()
+    script = Command(tmp_path / "second", ranks=1, role="script", max_lost=1)
+    assert "has used up its restarts" in script.start().reach_time_limit()
+    assert slurm.requeued == []
+
+
+@pytest.mark.parametrize(
+    ("run", "ranks", "is_requeued"),
+    [("run", 1, True), ("another", 1, False), ("run", 2, False)],
+    ids=["the same job", "a new run folder", "a new job in the same run"],
+)
+def test_after_several_requeues_only_continued_work_counts(slurm, tmp_path, run, ranks, is_requeued):
+    Command(tmp_path / "run", ranks=1)
+    slurm.fields["Restarts"] = "60"
+    command = Command(tmp_path / run, ranks=ranks).start()
+    command.save(2)
+    assert (FROM_THE_START in command.reach_time_limit()) != is_requeued
+    assert bool(slurm.requeued) == is_requeued
+
+
+def test_a_training_that_continues_on_other_ranks_is_continued_work(slurm, tmp_path, monkeypatch):
+    Command(tmp_path / "run", ranks=1, role="pretraining")
+    slurm.fields["Restarts"] = "60"
+    command = Command(tmp_path / "run", ranks=2, role="pretraining").start()
+    monkeypatch.setattr(progress, "read_starts", lambda _: [SimpleNamespace(step=2)])
+    command.save(4)
+    command.reach_time_limit()
+    assert slurm.requeued == ["7"]
+
+
+def test_an_earlier_command_that_starts_again_does_not_count_for_ever(slurm, tmp_path):
+    slurm.fields["Restarts"] = "60"
+    Command(tmp_path / "first", ranks=1).end_with_progress()
+    assert NO_PROGRESS in Command(tmp_path / "second").start().reach_time_limit()
+
+
+def test_the_number_of_requeues_is_limited(slurm, tmp_path):
+    Command(tmp_path / "run", ranks=1)
+    slurm.fields["Restarts"] = "1000"
+    command = Command(tmp_path / "run", ranks=1).start()
+    command.save(2)
+    assert "has been restarted 1,000 times" in command.reach_time_limit()
+    assert slurm.requeued == []
 
 
 def test_tasks_that_do_not_stop_are_requeued_before_the_limit(slurm, tmp_path, monkeypatch):

@@ -67,6 +67,7 @@ class AllocationExecutor:
         self.settle_seconds = site.settle_seconds
         self._only_look = only_look
         self._requeues = requeue and not only_look
+        self._created = time.time()
         self._running: dict[str, LaunchSteps] = {}
         self._ends: dict[str, str] = {}
         self._suspects_nodes = False
@@ -80,7 +81,7 @@ class AllocationExecutor:
 
     @cached_property
     def _requeuer(self) -> Requeuer | None:
-        return Requeuer(self.held) if self._requeues else None
+        return Requeuer(self.held, self._created) if self._requeues else None
 
     def check(self) -> None:
         """As ``ChecksMachine.check``."""

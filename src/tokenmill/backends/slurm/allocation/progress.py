@@ -7,6 +7,8 @@ from tokenmill.checkpoint.index import list_steps
 from tokenmill.executors.attempt import list_saved_progress
 from tokenmill.html.units import counted
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import list_sibling_folders, read_run
+from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []
 
@@ -18,6 +20,8 @@ class _Baseline:
     folder: JobFolder
     num_done: int
     saved: set[str]
+    is_earlier_job: bool
+    """Whether an earlier command has launched the job, or has left it to do."""
 
 
 class AllocationProgress:
@@ -25,21 +29,37 @@ class AllocationProgress:
 
     Args:
         job_id: the SLURM job of the allocation.
+        command_time: when the command began, in seconds since the epoch.
     """
 
-    def __init__(self, job_id: str) -> None:
+    def __init__(self, job_id: str, command_time: float) -> None:
         self._job_id = job_id
+        self._command_time = command_time
         self._baselines: dict[str, _Baseline] = {}
 
     def note_launch(self, folder_url: str) -> None:
         """Remember the saved work of a job, unless the job has been launched before."""
         if folder_url not in self._baselines:
             folder = JobFolder(folder_url)  # not the driver's own object, since another thread reads this one
-            self._baselines[folder_url] = _Baseline(folder, len(folder.done()), _list_saved(folder))
+            self._baselines[folder_url] = _Baseline(
+                folder, len(folder.done()), _list_saved(folder), self._is_earlier_job(folder)
+            )
 
-    def describe(self) -> str:
-        """Return a clause such as "job train has saved a checkpoint"; empty if there is no progress."""
+    def _is_earlier_job(self, folder: JobFolder) -> bool:
+        if folder.launch_order():
+            return True
+        # A job with other folders replaces one of them, as after `submit --again` or a changed option.
+        is_earlier_run = read_run(folder.run_url)["created"] < self._command_time
+        return is_earlier_run and not list_sibling_folders(folder.url)
+
+    def describe(self, *, counts_new_work: bool) -> str:
+        """Return a clause such as "job train has saved a checkpoint"; empty if there is no progress.
+
+        Without ``counts_new_work``, only the jobs that continue the work of an earlier command count.
+        """
         for baseline in list(self._baselines.values()):
+            if not counts_new_work and not _continues_earlier_work(baseline):
+                continue
             if clause := self._describe_job(baseline):
                 return f"job {baseline.folder.job.name} {clause}"
         return ""
@@ -81,6 +101,15 @@ class AllocationProgress:
     def _list_unfinished(self) -> list[JobFolder]:
         folders = [baseline.folder for baseline in list(self._baselines.values())]
         return [folder for folder in folders if not folder.manifest()]
+
+
+def _continues_earlier_work(baseline: _Baseline) -> bool:
+    """Return whether a job is from an earlier command, or has taken over a checkpoint of such a job."""
+    if baseline.is_earlier_job:
+        return True
+    url = baseline.folder.url
+    # A training has a new folder for each number of ranks.
+    return bool(list_sibling_folders(url)) and any(start.step for start in read_starts(url))
 
 
 def _list_saved(folder: JobFolder) -> set[str]:

@@ -25,6 +25,11 @@ from tokenmill.run_folder.files.events import warn_once
 
 __all__: list[str] = []
 
+MAX_REQUEUES_FOR_NEW_WORK = 5
+"""After this many restarts, work that a command has begun from nothing is no longer progress. A batch script
+that names a new run folder at each start, or has ``submit --again``, would otherwise never end."""
+MAX_REQUEUES = 1000
+"""The limit for endless work that looks like progress. It is far above the needs of a long training."""
 _LAST_SECONDS = 10.0
 """Time before the limit at which the job is requeued even if tasks still run. A later requeue may be too
 late: SLURM cancels the dependents of a job that has timed out."""
@@ -45,14 +50,19 @@ class RequeueRefusal:
 class Requeuer:
     """Requeues the SLURM job of an allocation at most once.
 
+    Args:
+        held: the allocation.
+        command_time: when the command began, in seconds since the epoch.
+
     Raises:
         SubmissionError: SLURM does not answer.
     """
 
-    def __init__(self, held: HeldAllocation) -> None:
-        self.progress = AllocationProgress(held.job_id)
+    def __init__(self, held: HeldAllocation, command_time: float) -> None:
+        self.progress = AllocationProgress(held.job_id, command_time)
         self._held = held
         self._first_fields = self._read_job()
+        self._num_restarts = int(self._first_fields.get("Restarts", "0"))
         self._lock = threading.Lock()
         self._is_requeued = False
         self._final_refusal: RequeueRefusal | None = None
@@ -94,8 +104,11 @@ class Requeuer:
         with contextlib.suppress(OSError, TokenmillError):  # it must not hide the command's own result
             if self._is_requeued:
                 self._progress_mark.unlink(missing_ok=True)
-            elif self.progress.describe():
+            elif self._describe_progress():
                 self._progress_mark.touch(exist_ok=False)
+
+    def _describe_progress(self) -> str:
+        return self.progress.describe(counts_new_work=self._num_restarts < MAX_REQUEUES_FOR_NEW_WORK)
 
     @property
     def _progress_mark(self) -> Path:
@@ -137,6 +150,11 @@ class Requeuer:
             return RequeueRefusal("it is not requeued, since it has been cancelled or has ended")
         if refusal := _find_prohibition(fields):
             return RequeueRefusal(f"it is not requeued, since {refusal.reason}", refusal.fix)
+        if self._num_restarts >= MAX_REQUEUES:
+            return RequeueRefusal(
+                f"it is not requeued, since it has been restarted {self._num_restarts:,} times",
+                "check that the run advances, and submit the batch script again with a longer --time",
+            )
         cause = self._find_cause(is_preempted=fields.get("PreemptTime", "None") != "None")
         if not cause:
             return self._explain_missing_progress()
@@ -148,9 +166,9 @@ class Requeuer:
 
     def _find_cause(self, *, is_preempted: bool) -> str:
         """Return the reason to expect more of another allocation; empty if there is none."""
-        if clause := self.progress.describe():
+        if clause := self._describe_progress():
             return clause
-        if self._progress_mark.exists():
+        if self._progress_mark.exists() and not self.progress.find_exhausted_script():
             return "an earlier command of the batch script has made progress"
         # In its grace time a preempted job still runs. If it exited now, it would count as failed.
         return "it was preempted" if is_preempted else ""
@@ -163,6 +181,13 @@ class Requeuer:
                 f"({folder.job.resources.max_lost - 1})",
                 "check that the script resumes from its checkpoint; then give sbatch a longer --time, or "
                 f"allow more restarts with --max-restarts of `submit` or with jobs.{name}.resources.max_lost",
+            )
+        if self.progress.describe(counts_new_work=True):
+            return RequeueRefusal(
+                f"it is not requeued, since it has again begun its work from the start, after "
+                f"{self._num_restarts} restarts",
+                "give the command the same options and the same --run-dir on a shared file system at every "
+                "start, and leave out --again",
             )
         return RequeueRefusal(
             "it is not requeued, since it has finished no shard and saved no new checkpoint",
