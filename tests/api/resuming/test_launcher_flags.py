@@ -65,6 +65,15 @@ def test_a_requeued_resume_does_not_go_back_again(monkeypatch):
     tokenmill("resume run --from-step 4 --lr 0.002 --stop-at-step 5")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     assert LEFT in tokenmill(f"{back} {LAUNCHER}", code=1)
+    for flags in ("--from-step 2 --lr 0.001 --ntasks 2", "--from-step 2", "--lr 0.001"):
+        assert LEFT in tokenmill(f"resume run {flags} {LAUNCHER}", code=1)
+    assert "checkpoint of step 5" in tokenmill(f"resume run --ntasks 2 --save-steps 1 {LAUNCHER}")
+
+    monkeypatch.setenv("SLURM_JOB_ID", "8")  # a batch script with both commands
+    assert "this command is skipped" in tokenmill(f"{back} {LAUNCHER} --ntasks 2")
+    monkeypatch.setenv("SLURM_JOB_ID", "9")  # a new submission may change the branch
+    monkeypatch.delenv("SLURM_RESTART_COUNT")
+    assert "checkpoint of step 5" in tokenmill(f"resume run --lr 0.001 {LAUNCHER}")
 
 
 SIZES = {

@@ -12,13 +12,14 @@ import shlex
 
 from tokenmill.api.resuming.branches import has_same_learning, is_repeated_by_slurm
 from tokenmill.api.resuming.request import Resumption
+from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reading import folders_of, list_sibling_folders
 
 __all__: list[str] = []
 
@@ -51,7 +52,7 @@ def check_branches(recipe: Recipe, run_url: str, request: Resumption | None) -> 
         raise ConfigError(
             "this command would leave the current branch of the training",
             where=f"job {name}",
-            expected=f"the options of the current branch, which `resume` began after step {step:,}",
+            expected=f"the options of the current branch, which began after step {step:,}",
             got="other options, such as those of an earlier branch; "
             f"`tokenmill status {shlex.quote(run_url)} --checkpoints` lists the changes",
             fix=f"to continue the current branch, submit resume.sbatch or `{resume}`; "
@@ -71,15 +72,48 @@ def _find_branch_step(current: JobFolder) -> int:
 def _leaves_branch(node: Node, current: JobFolder, request: Resumption | None) -> bool:
     if node.folder.url == current.url:
         return False
+    if request is not None and _is_overtaken(current.run_url):
+        # The options of this `resume` are older than those of the current branch.
+        return _goes_back(node, current, request) or not has_same_learning(current.job, node.job)
     if not is_job(node.folder.url):
-        if request is not None or node.job.branched_from:
-            return False
-        # With other ranks, the first options have a new folder. It would start again from step 1, or find
-        # the checkpoints of the left branch by itself.
-        return not has_same_learning(current.job, node.job)
+        return _new_job_leaves_branch(node, current, request)
     if request is None or request.from_step is not None:
         return True
     # A plain `resume` may take back a change that has saved no checkpoint yet, such as a mistyped option.
     wanted = TrainingHistory(node.folder).newest
     present = TrainingHistory(current).newest
     return wanted is None or present is None or wanted.url != present.url
+
+
+def _new_job_leaves_branch(node: Node, current: JobFolder, request: Resumption | None) -> bool:
+    if request is not None:
+        return request.from_step is not None and _repeats_left_branch(node, current)
+    if node.job.branched_from:
+        return False
+    # With other ranks, the first options have a new folder. It would start again from step 1, or find
+    # the checkpoints of the left branch by itself.
+    return not has_same_learning(current.job, node.job)
+
+
+def _is_overtaken(run_url: str) -> bool:
+    """Return whether SLURM has restarted this command's job, and something else has started the run last."""
+    return variable("SLURM_RESTART_COUNT") not in ("", "0") and not is_repeated_by_slurm(run_url)
+
+
+def _goes_back(node: Node, current: JobFolder, request: Resumption) -> bool:
+    """Return whether ``--from-step`` takes this training to a step before its newest checkpoint."""
+    step = request.from_step
+    if step is None or not node.job.branched_from.endswith(f"@{step}"):
+        return False
+    newest = TrainingHistory(current).newest
+    return newest is not None and step < newest.step
+
+
+def _repeats_left_branch(node: Node, current: JobFolder) -> bool:
+    """Return whether a new job would train a left branch again, for example on other ranks."""
+    if not node.job.branched_from or has_same_learning(current.job, node.job):
+        return False
+    return any(
+        folder.job.branched_from == node.job.branched_from and has_same_learning(folder.job, node.job)
+        for folder in list_sibling_folders(node.folder.url)
+    )
