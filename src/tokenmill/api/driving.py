@@ -79,7 +79,7 @@ from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.user_settings import with_user_secrets
 from tokenmill.executors.waiting.episodes import list_episodes
-from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart
+from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart, with_recorded_edits
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.planning.needs import estimate_seconds
@@ -152,6 +152,8 @@ class RecipeRun:
     """The command to which ``resume --set`` will add."""
     is_recorded: bool = False
     """The recipe is the run's own record, which was fitted and estimated when it was written."""
+    is_filled: bool = False
+    """``run --fill-allocation`` has chosen the numbers of ranks, which must start no training again."""
     keeps_code: bool = False
     """On SLURM, continue with the run's frozen code."""
     retry_failed: bool = False
@@ -170,11 +172,21 @@ class RecipeRun:
 
 
 def load_run(
-    recipe: str, run_dir: str, overrides: Sequence[str], manner: RunMode, output: Output
+    recipe: str,
+    run_dir: str,
+    overrides: Sequence[str],
+    manner: RunMode,
+    output: Output,
+    *,
+    is_filled: bool = False,
 ) -> RecipeRun:
-    """Load a recipe for a run folder, and print what its overrides change beyond their own keys."""
+    """Load a recipe for a run folder, and print what its overrides change beyond their own keys.
+
+    ``is_filled`` is as in ``RecipeRun``.
+    """
     full = recipes.full_overrides(recipe, overrides)
-    command = describe_command(recipe, full)
+    kept = _keep_finished_sizes(recipe, run_dir, full) if is_filled and is_run(run_dir) else ()
+    command = describe_command(recipe, [*full, *kept])
     loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     for line in describe_conflicts(recipe, full):
@@ -182,8 +194,23 @@ def load_run(
     for line in () if output.quiet or output.json else recipes.replaced_mappings(recipe, overrides):
         print(line, file=sys.stderr)
     return RecipeRun(
-        recipe=loaded, file=recipe, run_dir=run_dir, overrides=command.overrides, command=command
+        recipe=loaded,
+        file=recipe,
+        run_dir=run_dir,
+        overrides=command.overrides,
+        command=command,
+        is_filled=is_filled,
     )
+
+
+def _keep_finished_sizes(recipe: str, run_dir: str, overrides: Sequence[str]) -> Sequence[str]:
+    """Return the overrides that undo ``--fill-allocation`` for the finished trainings of a run."""
+    from tokenmill.api.resuming.filling import keep_finished_sizes  # deferred: it imports the trainers
+
+    run_url = storage.absolute(run_dir)
+    command = describe_command(recipe, overrides)
+    filled, _ = load_for_run(recipe, command.overrides, run_dir)
+    return keep_finished_sizes(with_recorded_edits(filled, run_url), run_url)
 
 
 def start_run(
@@ -278,7 +305,12 @@ def _follow_changes(run: RecipeRun, manner: RunMode, placement: PlacementOptions
     lines: list[str] = []  # they say what the command does, so a refusal comes first
     recipe = follow_edits(run.recipe, run.run_dir, lines.append, options)
     recipe = continue_trainings(
-        recipe, run.run_dir, run.resumption, is_recorded=run.is_recorded, is_dry_run=manner.dry_run
+        recipe,
+        run.run_dir,
+        run.resumption,
+        is_recorded=run.is_recorded,
+        is_filled=run.is_filled,
+        is_dry_run=manner.dry_run,
     )
     has_asked = options.is_resume and is_at_terminal()  # by ``continue_trainings``
     if not (manner.keep_old_inputs or manner.use_new_inputs):

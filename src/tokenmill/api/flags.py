@@ -86,6 +86,12 @@ def wants_filling(flags: Sequence[TypedFlag]) -> bool:
     return bool(switches) and switches[-1]
 
 
+def has_filled_ranks(flags: Sequence[TypedFlag]) -> bool:
+    """Return whether ``--fill-allocation`` chooses the number of ranks, since no flag gives their total."""
+    names = {find_standard_name(flag.name) for flag in flags}
+    return wants_filling(flags) and not names & {"gpus", "ntasks"}
+
+
 def _measure_allocation(executor: Executor, *, is_plan: bool) -> list[AllocatedNode]:
     if not isinstance(executor, MeasuresAllocation):
         raise ConfigError(

@@ -15,7 +15,7 @@ from tokenmill.api.arguments import (
     path_text,
 )
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.flags import read_keyword_flags, resolve_flags
+from tokenmill.api.flags import has_filled_ranks, read_keyword_flags, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
 from tokenmill.api.placement import PlacementOptions, make_executor
@@ -24,6 +24,7 @@ from tokenmill.api.runs import Run
 from tokenmill.config.yaml_values import Override, load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.executors.main_module import names_in_main
+from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["plan", "run"]
@@ -113,7 +114,8 @@ def run(
     with called_from_python(where, trust_run=options.get("trust_run", False)):
         name = path_text(recipe, "recipe")
         given = _resolve_keywords(name, options, RunKeywords, placement, _with_sweep(overrides, sweep))
-        work = load_run(name, folder, given, manner, output)
+        is_filled = has_filled_ranks(_read_recipe_flags(options, RunKeywords))
+        work = load_run(name, folder, given, manner, output, is_filled=is_filled)
         _refuse_main_module(work.recipe, placement)
         start_run(work, manner, placement, telling, output)
     return Run(folder)
@@ -160,6 +162,12 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
     return placement
 
 
+def _read_recipe_flags(options: Mapping[str, Any], keywords: type) -> list[TypedFlag]:
+    """Return the flags that the options stand for, except for the function's own ``keywords``."""
+    own = keywords.__annotations__
+    return read_keyword_flags({name: value for name, value in options.items() if name not in own})
+
+
 def _resolve_keywords(
     recipe: str,
     options: Mapping[str, Any],
@@ -172,7 +180,7 @@ def _resolve_keywords(
     if "dry_run" in options:
         fix = "leave it out, and call tokenmill.plan(...), which runs nothing"
         raise ConfigError("unknown option 'dry_run'", where=f"dry_run={options['dry_run']!r}", fix=fix)
-    flags = read_keyword_flags({name: value for name, value in options.items() if name not in own})
+    flags = _read_recipe_flags(options, keywords)
     if not flags:
         return later
     values = load_yaml(recipes.find_recipe(recipe))

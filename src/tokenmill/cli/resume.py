@@ -287,7 +287,14 @@ def _resolve_flags(
         from tokenmill.api.resuming.filling import drop_needless_sizes  # deferred: it imports the trainers
 
         recipe = _load_recorded(run_dir)
-        overrides = drop_needless_sizes(overrides, later, recipe, storage.absolute(run_dir), request)
+        overrides = drop_needless_sizes(
+            overrides,
+            later,
+            recipe,
+            storage.absolute(run_dir),
+            from_step=request.from_step,
+            jobs=request.jobs,
+        )
     if sum(kind.is_training for kind in read_kinds(read_run(run_dir)).values()) > 1:
         from tokenmill.api.resuming.stages import spare_finished_trainings  # deferred: few runs have several
 

@@ -10,7 +10,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.flags import print_flag_values, print_note
+from tokenmill.api.flags import has_filled_ranks, print_flag_values, print_note
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
@@ -74,7 +74,7 @@ def run(
         folder = line.choose_run_dir(recipe, run_dir)
         if not manner.dry_run:
             serve_torchrun_rank(placement, folder)
-        loaded = load_run(recipe, folder, overrides, manner, output)
+        loaded = load_run(recipe, folder, overrides, manner, output, is_filled=has_filled_ranks(line.flags))
         if run_dir is None:
             is_begun = is_run(folder)
             refuse_other_inputs(loaded.recipe, folder)

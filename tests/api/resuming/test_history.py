@@ -342,9 +342,7 @@ def test_options_that_the_run_has_had_before_continue_its_newest_checkpoint():
     start("pretraining", "--lr 0.1")
     start("pretraining", "--stop-at-step 4")
     assert compute("resume run --lr 0.1") == [5, 6]
-    assert "it is the branch that `resume` has given these options after step 4" in start(
-        "pretraining", "--lr 0.1"
-    )
+    assert "it is the branch that got these options after step 4" in start("pretraining", "--lr 0.1")
 
 
 def test_the_step_before_the_decay_follows_a_change_of_the_batch_size():

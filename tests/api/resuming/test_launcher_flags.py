@@ -109,6 +109,30 @@ def test_resume_resizes_only_a_training_with_steps_to_do(slurm):
         assert "resources.tasks was" in tokenmill(f"resume run {FILLING} {flags}")
 
 
+@pytest.mark.slow_except("sft")
+@pytest.mark.parametrize("kind", ["sft", "lora", "dpo", "grpo", "pretraining"])
+def test_run_keeps_its_work_in_an_allocation_of_another_size(slurm, kind):
+    slurm.node_lines = [CPU_NODES]
+    command = build_command(kind)
+    tokenmill(f"{command} --stop-at-step 2")
+    assert "checkpoint of step 2" in tokenmill(f"{command} {FILLING}")
+    assert "checkpoint of step 2" not in tokenmill(f"{command} {FILLING} --lr 0.001")
+    tokenmill(command)
+    printed = tokenmill(f"{command} {FILLING}")
+    assert "is complete, and keeps its 1 rank" in printed
+    assert "resources.tasks was" not in printed
+    assert "given twice" not in printed
+    assert "resources.tasks was" in tokenmill(f"{command} {FILLING} --lr 0.001")
+
+
+@pytest.mark.slow
+def test_run_refuses_another_size_for_a_training_that_would_start_again(slurm):
+    slurm.node_lines = [CPU_NODES]
+    command = f"{build_command('sft')} --sweep train.seed=1,2"
+    tokenmill(f"{command} --set jobs.train.stop_at_step=2", code=None)
+    assert "would start again from step 1" in tokenmill(f"{command} {FILLING}", code=1)
+
+
 @pytest.mark.slow
 def test_resume_keeps_the_size_of_a_run_that_would_start_again(slurm):
     slurm.node_lines = [CPU_NODES]

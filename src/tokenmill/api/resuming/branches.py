@@ -115,11 +115,13 @@ def _went_back_before_requeue(current: JobFolder, step: int) -> bool:
     return any(_has_branched_at(folder, step) for folder in folders)
 
 
-def extend_resumed(recipe: Recipe, run_url: str, *, is_dry_run: bool) -> Recipe:
+def extend_resumed(recipe: Recipe, run_url: str, *, resized: Sequence[str], is_dry_run: bool) -> Recipe:
     """Return the recipe of ``run`` in which a resumed training continues with more steps or other ranks.
 
     A pretraining does that by itself only while it has the same inputs, and its given checkpoint may be gone.
     It would also take the longest branch, which may be one that its user has gone back from.
+
+    The trainings in ``resized`` continue too. ``--fill-allocation`` has given them other ranks.
     """
     given = read_run(run_url)["recipe"]["inputs"].get(RESUME_INPUT, [])
     if list(recipe.inputs.get(RESUME_INPUT, ())) != given:
@@ -127,7 +129,9 @@ def extend_resumed(recipe: Recipe, run_url: str, *, is_dry_run: bool) -> Recipe:
     nodes = lay_out(recipe, run_url)
     for name, current in folders_of(run_url).items():
         node = nodes.get(name)
-        if node and node.job.kind.is_training and is_job(current.url) and _is_same_training(node, current):
+        if node is None or not node.job.kind.is_training or not is_job(current.url):
+            continue
+        if name in resized or _is_same_training(node, current):
             recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on()
             nodes = lay_out(recipe, run_url)
     return recipe

@@ -1,20 +1,26 @@
-"""``resume --fill-allocation``: only the jobs that keep their work on other ranks get the allocation's size.
+"""``--fill-allocation`` in an existing run: only jobs that keep their work get the allocation's size.
 
 The user has not typed these numbers, so they must never start a job again.
 """
 
+import shlex
 from collections.abc import Sequence
 
-from tokenmill.api.resuming.branches import find_training_to_take_back, list_continuable
-from tokenmill.api.resuming.request import Resumption
+from tokenmill.api.changes import predict_continued_step
+from tokenmill.api.flags import print_note
+from tokenmill.api.resuming.branches import find_training_to_take_back, has_same_learning, list_continuable
 from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.html.units import counted
 from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
-from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.files.paths import has_manifest, is_job
+from tokenmill.run_folder.graph import Node, lay_out
+from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import folders_of, read_run
 
 __all__: list[str] = []
 
@@ -28,9 +34,13 @@ def explain_fixed_size(recipe: Recipe, run_url: str, named: Sequence[str]) -> st
         read_recipe_values(run_url)
     except ConfigError:
         return "the run has not saved its command"
-    if recipe.budget or any(job.kind.role == "size" for job in recipe.jobs):
+    if _is_sized_by_hardware(recipe):
         return "the size of its model depends on its hardware"
     return _explain_fixed_jobs(recipe, run_url, named)
+
+
+def _is_sized_by_hardware(recipe: Recipe) -> bool:
+    return bool(recipe.budget) or any(job.kind.role == "size" for job in recipe.jobs)
 
 
 def _explain_fixed_jobs(recipe: Recipe, run_url: str, named: Sequence[str]) -> str:
@@ -47,7 +57,13 @@ def _explain_fixed_jobs(recipe: Recipe, run_url: str, named: Sequence[str]) -> s
 
 
 def drop_needless_sizes(
-    overrides: Sequence[Override], later: Sequence[str], recipe: Recipe, run_url: str, request: Resumption
+    overrides: Sequence[Override],
+    later: Sequence[str],
+    recipe: Recipe,
+    run_url: str,
+    *,
+    from_step: int | None,
+    jobs: Sequence[str],
 ) -> list[Override]:
     """Return the overrides of flags without the resources that are unchanged, or belong to a finished job.
 
@@ -56,7 +72,8 @@ def drop_needless_sizes(
         later: the overrides of ``--set``.
         recipe: the run's recorded recipe.
         run_url: the run.
-        request: the options of ``resume``. A finished training that goes back has steps to do again.
+        from_step: of ``resume``. A finished training that goes back has steps to do again.
+        jobs: the trainings that ``from_step`` may mean; empty: any.
     """
     values = read_recipe_values(run_url)
     sizes = [override for override in overrides if override.path[2:] == ("resources",)]
@@ -65,7 +82,7 @@ def drop_needless_sizes(
     changed = preview_overrides(values, others)
     changed = preview_overrides(changed, expand_overrides(changed, later))
     after = read_mapping(changed.mapping, "jobs")
-    going_back = find_training_to_take_back(recipe, run_url, request.from_step, request.jobs)
+    going_back = find_training_to_take_back(recipe, run_url, from_step, jobs)
     folders = folders_of(run_url)
 
     def is_needed(size: Override) -> bool:
@@ -78,3 +95,66 @@ def drop_needless_sizes(
         return any(written.get(key) != value for key, value in size.value.items())
 
     return [override for override in overrides if override in others or is_needed(override)]
+
+
+def keep_finished_sizes(recipe: Recipe, run_url: str) -> list[Override]:
+    """Return the overrides with which the finished trainings of ``run`` keep their numbers of ranks."""
+    if _is_sized_by_hardware(recipe):
+        return []
+    continuable = list_continuable(recipe, run_url)
+    overrides = []
+    for node, current in _list_resized_trainings(recipe, run_url):
+        name = node.job.name
+        if name in continuable and has_manifest(current.url):
+            recorded = current.job.resources
+            size = {"tasks": recorded.tasks, "tasks_per_node": recorded.tasks_per_node}
+            overrides.append(Override.from_value(f"jobs.{name}.resources+", size))
+            print_note(f"job {name} is complete, and keeps its {counted(recorded.tasks or 1, 'rank')}")
+    return overrides
+
+
+def choose_trainings_to_continue(recipe: Recipe, run_url: str) -> list[str]:
+    """Return the trainings of ``run`` that need a checkpoint of their earlier ranks, as with ``resume``.
+
+    Raises:
+        ConfigError: a training would lose its work on the allocation's number of ranks.
+    """
+    continuable = [] if _is_sized_by_hardware(recipe) else list_continuable(recipe, run_url)
+    names = []
+    for node, current in _list_resized_trainings(recipe, run_url):
+        name = node.job.name
+        if has_manifest(node.folder.url) or predict_continued_step(node):
+            continue  # it is complete on these ranks too, or finds its checkpoint by itself
+        if name not in continuable:
+            raise ConfigError(
+                "in an allocation of this size, the training would start again from step 1",
+                where=f"job {name}",
+                expected=counted(current.job.resources.tasks or 1, "rank"),
+                got=f"{node.job.resources.tasks}, from --fill-allocation",
+                fix="ask sbatch for the earlier size; or submit resume.sbatch or "
+                f"`tokenmill resume {shlex.quote(run_url)}`; to start again, choose another --run-dir",
+            )
+        names.append(name)
+    return names
+
+
+def _list_resized_trainings(recipe: Recipe, run_url: str) -> list[tuple[Node, JobFolder]]:
+    """Return each training with saved work of which ``run`` changes only the size, and its current folder."""
+    inputs = {name: list(paths) for name, paths in recipe.inputs.items()}
+    if inputs != read_run(run_url)["recipe"]["inputs"]:
+        return []
+    nodes = lay_out(recipe, run_url)
+    resized = []
+    for name, current in folders_of(run_url).items():
+        node = nodes.get(name)
+        if node is None or not node.job.kind.is_training or not is_job(current.url):
+            continue
+        if node.job.resources.tasks == current.job.resources.tasks:
+            continue
+        if node.edits != current.record.get("edits", {}):
+            continue
+        has_work = has_manifest(current.url) or TrainingHistory(current).newest is not None
+        # Where the hardware decides the size of the model, the options change with the ranks.
+        if has_work and (_is_sized_by_hardware(recipe) or has_same_learning(current.job, node.job)):
+            resized.append((node, current))
+    return resized

@@ -22,7 +22,13 @@ class Resumption:
 
 
 def continue_trainings(
-    recipe: Recipe, run_dir: str, request: Resumption | None, *, is_recorded: bool, is_dry_run: bool
+    recipe: Recipe,
+    run_dir: str,
+    request: Resumption | None,
+    *,
+    is_recorded: bool,
+    is_filled: bool,
+    is_dry_run: bool,
 ) -> Recipe:
     """Return the recipe in which each changed training names the checkpoint that it continues.
 
@@ -31,6 +37,7 @@ def continue_trainings(
         run_dir: the folder of the run.
         request: None for a command other than ``resume``, which continues fewer changes.
         is_recorded: the recipe is the run's own record, so no option has changed.
+        is_filled: ``run --fill-allocation`` has chosen the numbers of ranks.
         is_dry_run: ask no question.
     """
     run_url = storage.absolute(run_dir)
@@ -38,10 +45,11 @@ def continue_trainings(
         has_training = any(job.kind.is_training for job in recipe.jobs)
         if is_recorded or not has_training or not is_run(run_url):
             return recipe
-    from tokenmill.api.resuming import branches  # deferred: it imports the trainers' options
+    from tokenmill.api.resuming import branches, filling  # deferred: they import the trainers' options
 
     if request is None:
-        return branches.extend_resumed(recipe, run_url, is_dry_run=is_dry_run)
+        resized = filling.choose_trainings_to_continue(recipe, run_url) if is_filled else []
+        return branches.extend_resumed(recipe, run_url, resized=resized, is_dry_run=is_dry_run)
     return branches.branch_trainings(
         recipe,
         run_url,

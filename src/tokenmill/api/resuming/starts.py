@@ -20,12 +20,12 @@ def describe_training_starts(recipe: Recipe, run_dir: str) -> list[str]:
 
 
 def describe_branches(recipe: Recipe, run_dir: str) -> list[str]:
-    """Return a line for each training of ``run`` with the options that ``resume`` has given it."""
+    """Return a line for each training of ``run`` whose options are those of a branch."""
     if not is_run(run_dir) or not any(job.kind.is_training for job in recipe.jobs):
         return []
     jobs = [node.job for node in lay_out(recipe, storage.absolute(run_dir)).values()]
     return [
-        f"job {job.name}: it is the branch that `resume` has given these options after step "
+        f"job {job.name}: it is the branch that got these options after step "
         f"{int(job.branched_from.rpartition('@')[2]):,}; to have them from step 1, choose another --run-dir"
         for job in jobs
         if job.branched_from and job.kind.is_training
