@@ -198,6 +198,8 @@ def test_a_requeued_training_ends_with_undisturbed_weights(
     shown = project.show(job)
     assert (shown["Restarts"], shown["NumNodes"]) == ("1", "2")
     assert project.read_log(job).startswith(first_log)
+    if has_time_limit:
+        assert "the same command or" not in project.read_log(job)  # a user who resumes would run it twice
     [resumed_step] = set(re.findall(r"resuming after step (\d+)", read_logs(run)))
     assert 0 < int(resumed_step) <= HELD_STEP + 1
     assert f"rank 0 of {num_ranks} ({mesh})" in read_logs(run)

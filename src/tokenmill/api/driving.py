@@ -474,6 +474,9 @@ def drive_run(
         with Notifier(run_dir, telling, work.executor, redactor) as notifier:
             _drive_and_report(work, run_dir, placement, notifier, output)
     except KeyboardInterrupt as interrupt:
+        if ExecutorAdapter(work.executor).has_requeued():
+            interrupt.add_note("the SLURM job is requeued and continues by itself, so do not resume the run")
+            raise
         run = shlex.quote(run_dir)
         output_words = work.output_request.words() if work.output_request else []
         resume = shlex.join(["tokenmill", "resume", run_dir, *output_words])

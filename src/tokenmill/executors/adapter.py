@@ -119,6 +119,10 @@ class ExecutorAdapter:
         if isinstance(self.executor, capabilities.ChecksMachine):
             self.executor.check()
 
+    def has_requeued(self) -> bool:
+        """As ``RequeuesAllocation.has_requeued``; by default an executor never does."""
+        return isinstance(self.executor, capabilities.RequeuesAllocation) and self.executor.has_requeued()
+
     def end_helpers(self) -> None:
         """As ``KeepsProcesses.end_helpers``; by default there are none."""
         if isinstance(self.executor, capabilities.KeepsProcesses):

@@ -326,6 +326,14 @@ class RunsInAllocation(Protocol):
 
 
 @runtime_checkable
+class RequeuesAllocation(Protocol):
+    """An executor that can put the scheduler's job in which its driver runs back into the queue."""
+
+    def has_requeued(self) -> bool:
+        """Return whether it has done so. The scheduler then interrupts the driver, and starts it again."""
+
+
+@runtime_checkable
 class ReachesQueue(Protocol):
     """An executor that finds and ends the recorded submissions of any driver."""
 

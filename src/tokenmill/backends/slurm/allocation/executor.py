@@ -83,6 +83,10 @@ class AllocationExecutor:
     def _requeuer(self) -> Requeuer | None:
         return Requeuer(self.held, self._created) if self._requeues else None
 
+    def has_requeued(self) -> bool:
+        """As ``RequeuesAllocation.has_requeued``."""
+        return bool(self._requeuer and self._requeuer.has_asked)
+
     def check(self) -> None:
         """As ``ChecksMachine.check``."""
         if not self._only_look:

@@ -65,6 +65,8 @@ class Requeuer:
         self._num_restarts = int(self._first_fields.get("Restarts", "0"))
         self._lock = threading.Lock()
         self._is_requeued = False
+        self.has_asked = False
+        """Whether SLURM was asked for the requeue. Its SIGTERM may arrive before its answer."""
         self._final_refusal: RequeueRefusal | None = None
         self._timer_stop: threading.Event | None = None
 
@@ -160,6 +162,7 @@ class Requeuer:
             return self._explain_missing_progress()
         # The line comes first, since SLURM may kill this process before scontrol returns.
         _log.warning("SLURM job %s ends, and is requeued to continue: %s", self._held.task_id, cause)
+        self.has_asked = True
         run_client(["scontrol", "requeue", self._held.task_id])
         self._is_requeued = True
         return None
