@@ -76,9 +76,17 @@ def test_an_unfinished_run_keeps_its_arguments_and_its_checkpoint():
     flags = ["--on-restart=--resume", "--checkpoint=ckpt-1"]
     submit("--max-restarts=0", *flags, *TRAIN, code=1)
     assert submit(*TRAIN).stdout == "1 --resume\n"
-    assert "also write --resume" in submit(*flags, *TRAIN, "--smaller", code=1).stderr
+    for words in ([*flags, *TRAIN, "--smaller"], [*flags, *TRAIN, "--resume-every=5"], [*TRAIN, "--smaller"]):
+        assert "also write --resume" in submit(*words, code=1).stderr
     assert submit(*flags, *TRAIN, "--smaller", "--resume").stdout == "0 --smaller --resume\n"
     assert submit("--again", *flags, *TRAIN).stdout == "0\n"
+
+
+@pytest.mark.not_quick
+def test_empty_arguments_drop_those_that_the_run_has_kept():
+    submit("--max-restarts=0", "--on-restart=--wrong", *TRAIN, code=1)
+    assert "keeps --on-restart=--wrong" in submit("--dry-run", *TRAIN).stderr
+    assert submit("--on-restart=", *TRAIN).stdout == "1\n"
 
 
 @pytest.mark.slow
@@ -105,7 +113,6 @@ def test_a_command_without_the_new_options_has_the_config_of_release_0_7():
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--on-restart=", *TRAIN], "there are no arguments"),
         (["--on-restart='a", *TRAIN], "no closing quotation"),
         (["--on-restart={checkpoint}", *TRAIN], "none is named"),
         (["--on-restart=--from=out/*", "--checkpoint=out/*", *TRAIN], "write {checkpoint}"),

@@ -182,6 +182,25 @@ def test_the_helpers_of_a_script_outlive_the_signal(ending, monkeypatch):
     assert Path("saved0").exists()
 
 
+WITH_POOL = """
+import concurrent.futures, multiprocessing, os, time
+from pathlib import Path
+if __name__ == "__main__":
+    pool = concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("forkserver"))
+    Path("new").write_text(f"{pool.submit(os.getpid).result()} None")
+    os.replace("new", "ready0")
+    time.sleep(1000)
+"""
+
+
+@pytest.mark.slow
+def test_the_workers_of_a_fork_server_get_the_signal_once_the_script_has_ended():
+    Path("train.py").write_text(WITH_POOL)
+    with start("python") as process:
+        process.send_signal(signal.SIGTERM)
+        wait_for(lambda: is_dead(read_worker()[0]))
+
+
 @pytest.mark.slow
 def test_a_signal_for_the_launcher_alone_keeps_its_effect():
     with start("torchrun", "--max-restarts=0") as process:

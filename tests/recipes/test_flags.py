@@ -775,6 +775,8 @@ def test_a_recipe_keeps_a_flag_whose_name_the_commands_have_taken_since(project,
     for command, share in [("run own.yaml --data a.jsonl --run-dir kept", 0.5), ("resume kept", 0.25)]:
         invoke(f"{command} --executor local --{name} {share}")
         assert folders_of("kept")["read"].job.config["blocks"][0]["share"] == share
+    tokenmill.run("own.yaml", "called", data="a.jsonl", executor="local", quiet=True, **{name: 0.75})
+    assert folders_of("called")["read"].job.config["blocks"][0]["share"] == 0.75
 
 
 def test_other_recipes_leave_such_a_flag_to_the_command():

@@ -1,5 +1,6 @@
 """``tokenmill.run`` and ``tokenmill.plan``."""
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, overload
 
@@ -22,8 +23,9 @@ from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import RunPlan, load_for_plan, show_plan
 from tokenmill.api.runs import Run
 from tokenmill.config.yaml_values import Override, load_yaml
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.main_module import names_in_main
+from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, list_kept_flags
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -107,13 +109,16 @@ def run(
         return plan(recipe, run_dir, overrides, sweep=sweep, quiet=quiet, **of_plan)
     where = "tokenmill.run"
     manner = build_options(RunMode, options, where)
+    options, kept_flags = _split_kept_flags(recipe, options)
     placement = build_placement(options, where)
     telling = build_options(NotifyOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where, trust_run=options.get("trust_run", False)):
         name = path_text(recipe, "recipe")
-        given = _resolve_keywords(name, options, RunKeywords, placement, _with_sweep(overrides, sweep))
+        given = _resolve_keywords(
+            name, options, RunKeywords, placement, _with_sweep(overrides, sweep), kept_flags
+        )
         is_filled = has_filled_ranks(_read_recipe_flags(options, RunKeywords))
         work = load_run(name, folder, given, manner, output, is_filled=is_filled)
         _refuse_main_module(work.recipe, placement)
@@ -138,12 +143,15 @@ def plan(
     """
     where = "tokenmill.plan"
     hardware = build_options(RunMode, options, where).hardware
+    options, kept_flags = _split_kept_flags(recipe, options)
     placement = build_options(PlacementOptions, options, where)
     output = output_of_function(quiet=quiet)
     folder = path_text(run_dir, "run_dir")
     with called_from_python(where):
         name = path_text(recipe, "recipe")
-        given = _resolve_keywords(name, options, PlanKeywords, placement, _with_sweep(overrides, sweep))
+        given = _resolve_keywords(
+            name, options, PlanKeywords, placement, _with_sweep(overrides, sweep), kept_flags
+        )
         loaded = load_for_plan(name, folder, given, hardware, output, placement=placement)
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)
@@ -162,6 +170,17 @@ def build_placement(options: Mapping[str, Any], where: str) -> PlacementOptions:
     return placement
 
 
+def _split_kept_flags(recipe: PathLike, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[TypedFlag]]:
+    """Take those keywords out of the options that the recipe has as its own flags; return both parts."""
+    names: list[str] = []
+    if options.keys() & set(LATER_COMMAND_OPTIONS):
+        with contextlib.suppress(TokenmillError, OSError):  # the caller reports that when it reads the recipe
+            values = load_yaml(recipes.find_recipe(path_text(recipe, "recipe")))
+            names = list_kept_flags(values, options)
+    others = {name: value for name, value in options.items() if name not in names}
+    return others, read_keyword_flags({name: options[name] for name in names})
+
+
 def _read_recipe_flags(options: Mapping[str, Any], keywords: type) -> list[TypedFlag]:
     """Return the flags that the options stand for, except for the function's own ``keywords``."""
     own = keywords.__annotations__
@@ -174,13 +193,14 @@ def _resolve_keywords(
     keywords: type[Any],
     placement: PlacementOptions,
     later: list[Override],
+    kept_flags: Sequence[TypedFlag] = (),
 ) -> list[Override]:
     """Return the overrides of the options that are not the function's own ``keywords``, then ``later``."""
     own = keywords.__annotations__
     if "dry_run" in options:
         fix = "leave it out, and call tokenmill.plan(...), which runs nothing"
         raise ConfigError("unknown option 'dry_run'", where=f"dry_run={options['dry_run']!r}", fix=fix)
-    flags = _read_recipe_flags(options, keywords)
+    flags = [*_read_recipe_flags(options, keywords), *kept_flags]
     if not flags:
         return later
     values = load_yaml(recipes.find_recipe(recipe))

@@ -13,7 +13,7 @@ import yaml
 
 from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
-from tokenmill.api.flags import resolve_flags
+from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
@@ -35,7 +35,6 @@ from tokenmill.recipes.references import escape_references
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import entry_name
-from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
@@ -53,10 +52,12 @@ def load_script(
     overrides: Sequence[str] = (),
     *,
     again: bool = False,
+    drops_on_restart: bool = False,
 ) -> RecipeRun:
     """Make the run of a command; an empty ``run_dir`` is named after the command.
 
-    A command that has finished becomes a new job if its code has changed, or with ``again``.
+    A command that has finished becomes a new job if its code has changed, or with ``again``. A command
+    without ``on_restart`` has that of the run's last job, unless ``drops_on_restart`` is set.
 
     Raises:
         ConfigError: the command or a flag is wrong, or the folder holds another kind of run.
@@ -65,11 +66,7 @@ def load_script(
     _check_program(values.command, placement)
     run_dir = run_dir or name_run(values.command)
     values = replace(values, repetition=choose_repetition(values, run_dir, placement, again=again))
-    earlier = _find_same_command(values, run_dir)
-    if earlier is not None:
-        values = _continue_job(values, earlier)
-    elif not again:
-        _refuse_to_overwrite_checkpoint(values)
+    values = _follow_last_job(values, run_dir, again=again, drops_on_restart=drops_on_restart)
     job = {
         "entry": entry_name(script.run),
         "layout": "gang",
@@ -109,28 +106,33 @@ def name_run(command: Sequence[str]) -> str:
     return f"runs/{name}-{digest[:8]}"
 
 
-def _find_same_command(values: ScriptConfig, run_dir: str) -> JobFolder | None:
-    """Return the run's job if it has the same command, folder and repetition, whatever its options are."""
-    if not is_run(run_dir):
-        return None
-    last = folders_of(run_dir)[JOB]
-    return last if yaml_values.build(ScriptConfig, last.job.config, last.url) == values else None
-
-
-def _continue_job(values: ScriptConfig, last: JobFolder) -> ScriptConfig:
-    """Return the config with which a command remains the same training.
+def _follow_last_job(
+    values: ScriptConfig, run_dir: str, *, again: bool, drops_on_restart: bool
+) -> ScriptConfig:
+    """Return the config with which a command remains the same training, and protect its checkpoint.
 
     A finished command keeps its job. An unfinished one keeps the options that are not typed again, since
     without them the script could begin from nothing and overwrite its checkpoint.
     """
-    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url)
+    last = folders_of(run_dir)[JOB] if is_run(run_dir) else None
+    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url) if last else values
+    with_earlier_options = values
+    if not (values.on_restart or drops_on_restart):
+        with_earlier_options = replace(values, on_restart=earlier.on_restart, checkpoint=earlier.checkpoint)
+
+    # Configs are equal if they have the same command, folder and repetition.
+    if last is None or earlier != values:
+        if not again:
+            _refuse_to_overwrite_checkpoint(with_earlier_options)
+        return values
     if last.manifest() is not None:
         return earlier
-    if not values.on_restart:
-        values = replace(values, on_restart=earlier.on_restart, checkpoint=earlier.checkpoint)
+    if with_earlier_options.on_restart != values.on_restart:
+        kept = shlex.quote(shlex.join(earlier.on_restart))
+        print_note(f"the run keeps --on-restart={kept}; to drop that, give --on-restart ''")
     if values.torchrun_variables is None:
-        values = replace(values, torchrun_variables=earlier.torchrun_variables)
-    return values
+        return replace(with_earlier_options, torchrun_variables=earlier.torchrun_variables)
+    return with_earlier_options
 
 
 def _refuse_to_overwrite_checkpoint(values: ScriptConfig) -> None:
@@ -138,14 +140,25 @@ def _refuse_to_overwrite_checkpoint(values: ScriptConfig) -> None:
     path = find_checkpoint(values.checkpoint, values.working_dir) if values.checkpoint else ""
     if not path:
         return
-    arguments = shlex.join(fill_arguments(values.on_restart, path))
-    if arguments not in shlex.join(values.command):
+    arguments = fill_arguments(values.on_restart, path)
+    if not _has_arguments(values.command, arguments):
         raise ConfigError(
             "the checkpoint exists already, and the first start of this command would not resume from it",
             where=path,
-            fix=f"to continue from it, also write {arguments} at the end of the command; "
+            fix=f"to continue from it, also write {shlex.join(arguments)} at the end of the command; "
             "to begin from nothing and overwrite it, add --again",
         )
+
+
+def _has_arguments(command: Sequence[str], arguments: Sequence[str]) -> bool:
+    """Return whether a command has these arguments in a row; ``--key=value`` equals ``--key value``.
+
+    >>> _has_arguments(["train", "--load=a"], ["--load", "a"]), _has_arguments(["--load-every"], ["--load"])
+    (True, False)
+    """
+    words = [part for word in command for part in word.split("=", 1)]
+    wanted = [part for word in arguments for part in word.split("=", 1)]
+    return any(words[start : start + len(wanted)] == wanted for start in range(len(words)))
 
 
 def _check_script(values: ScriptConfig, resources: Resources, placement: PlacementOptions) -> None:

@@ -313,6 +313,18 @@ def adopt_orphans(*, is_on: bool) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(is_on))
 
 
+def find_ended_child() -> int:
+    """Return the id of a child that has ended, without reaping it; 0 if there is none, and on macOS.
+
+    Raises:
+        ChildProcessError: this process has no children.
+    """
+    if IS_MACOS:
+        return 0
+    ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    return ended.si_pid if ended else 0
+
+
 def is_signal_pending(pid: int, number: int) -> bool:
     """Return whether a process of Linux has been sent a signal that it blocks."""
     mask = _read_field(f"/proc/{pid}/status", "ShdPnd")

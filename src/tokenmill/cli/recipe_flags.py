@@ -23,9 +23,8 @@ from tokenmill.config import yaml_values
 from tokenmill.errors import TokenmillError
 from tokenmill.inputs.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
-from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, declares_flag, has_config_key
+from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, list_kept_flags
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.run_folder.files.paths import is_run
@@ -252,12 +251,12 @@ def _list_kept_flags(line: SplitLine, args: Sequence[str], *, is_run_folder: boo
     if not names or not line.arguments:
         return []
     try:
-        if is_run_folder:  # its entries must not be imported before the user has trusted the run
+        if is_run_folder:
             values = read_recipe_values(line.arguments[0])
-            return [f"--{name}" for name in names if declares_flag(values, name)]
-        values = yaml_values.load_yaml(recipes.find_recipe(line.arguments[0]))
-        outline = RecipeOutline(values)
-        return [f"--{name}" for name in names if declares_flag(values, name) or has_config_key(outline, name)]
+        else:
+            values = yaml_values.load_yaml(recipes.find_recipe(line.arguments[0]))
+        # The entries of a run must not be imported before the user has trusted the run.
+        return [f"--{name}" for name in list_kept_flags(values, names, may_import=not is_run_folder)]
     except (TokenmillError, OSError):  # the command reports that when it reads the recipe
         return []
 

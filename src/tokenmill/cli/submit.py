@@ -130,7 +130,16 @@ def submit(
     limits = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
     overrides = [limits, *(options.overrides or ())]
     typed = _build_config(words, options)
-    run = load_script(typed, run_dir, placement, line.flags, overrides, again=options.again)
+    drops_on_restart = options.on_restart is not None and not typed.on_restart
+    run = load_script(
+        typed,
+        run_dir,
+        placement,
+        line.flags,
+        overrides,
+        again=options.again,
+        drops_on_restart=drops_on_restart,
+    )
     script = build(ScriptConfig, run.recipe.jobs[0].config, JOB)  # with the options that the run has kept
     manner = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if manner.dry_run:
@@ -174,14 +183,11 @@ def _split_arguments(texts: Sequence[str]) -> tuple[str, ...]:
     """Return the words of each --on-restart, which are separated and quoted as in a shell."""
     words = []
     for text in texts:
-        fix = "--on-restart '--resume last'"
         try:
-            own_words = shlex.split(text)
+            words += shlex.split(text)
         except ValueError as error:
+            fix = "--on-restart '--resume last'"
             raise ConfigError(str(error).lower(), where="--on-restart", got=text, fix=fix) from None
-        if not own_words:
-            raise ConfigError("there are no arguments", where="--on-restart", fix=fix)
-        words += own_words
     return tuple(words)
 
 

@@ -5,9 +5,9 @@
        └─ python train.py             has a session of its own, and gets it as the worker of a launcher
           └─ a worker of DataLoader   is a fork, and would end the training before that has saved
 
-A fork, or a process in another group, is left to its parent. If the parent ends first, it gets the signal
-then. A process that starts after the signal, such as the upload of a checkpoint, does not get it. Nor does a
-helper such as ``tee``, which the script needs while it saves, and which ends by itself afterwards.
+A fork, a helper of ``multiprocessing``, or a process in another group is left to its parent. If the parent
+ends first, it gets the signal then. A process that starts after the signal, such as the upload of a
+checkpoint, does not get it. Nor does ``tee``, without which the script's next ``print`` would fail.
 """
 
 import contextlib
@@ -32,8 +32,8 @@ __all__: list[str] = []
 
 _IDLE_SECONDS = 2.0
 """Time that a launcher without workers has to print their last output, and to end by itself."""
-_HELPER_NAMES = ("tee", "pt_data_worker")
-"""Without ``tee``, the script's next ``print`` fails. The second is the name of a DataLoader's worker."""
+_LOADER_NAME = "pt_data_worker"
+"""The name that torch gives to the workers of a DataLoader, whether they are forked or spawned."""
 _HELPER_MODULES = ("multiprocessing.forkserver", "multiprocessing.resource_tracker")
 
 
@@ -102,10 +102,10 @@ class ProcessTree:
         if not _adopts_orphans():
             return
         with contextlib.suppress(ChildProcessError, ProcessLookupError):
-            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid == self._root or os.getsid(ended.si_pid) in self._own_sessions:
+            while pid := system.find_ended_child():
+                if pid == self._root or os.getsid(pid) in self._own_sessions:
                     return  # the code that has started it waits for it
-                os.waitpid(ended.si_pid, 0)
+                os.waitpid(pid, 0)
 
     def _find_processes(self) -> dict[int, ProcessFacts]:
         """A process also counts by its session, its parent or an earlier search, since macOS has no tags."""
@@ -134,13 +134,15 @@ class ProcessTree:
         direct |= {pid for pid, facts in processes.items() if facts.parent in launchers}
         groups = {processes[pid].group for pid in direct}
         receivers = direct | {
-            pid for pid, facts in processes.items() if facts.group in groups and not facts.is_fork
+            pid
+            for pid, facts in processes.items()
+            if facts.group in groups and not facts.is_fork and not _is_helper(pid)
         }
         for number, waiting in self._undelivered:
             # Parents usually have the lower ids. A shell that is signalled after its program has ended
             # would have begun its next line.
             for pid in sorted(waiting & receivers):
-                if not _is_helper(pid):
+                if system.read_process_name(pid) != "tee":  # it ends with its input
                     _send(pid, number)
             waiting.intersection_update(processes.keys() - receivers)
 
@@ -178,7 +180,7 @@ def _adopts_orphans() -> bool:
 
 def _is_helper(pid: int) -> bool:
     """Return whether a process has nothing to save, and its death would keep the script from saving."""
-    if system.read_process_name(pid) in _HELPER_NAMES:
+    if system.read_process_name(pid) == _LOADER_NAME:
         return True
     command_line = system.read_command_line(pid)
     return any(f"from {module} import main" in command_line for module in _HELPER_MODULES)

@@ -125,7 +125,7 @@ class ProjectSearch:
             return []
         is_package = os.path.isfile(os.path.join(folder.path, "__init__.py"))
         listing = self._list(folder.path, may_be_data=not (is_root or is_package))
-        if listing.has_installed_packages and not is_root:  # as after `pip install --target`
+        if listing.has_installed_packages and not is_root:  # as after pip's option --target
             return []
         if not listing.is_complete:
             self.left_out[folder.path] = "listing it took too long"

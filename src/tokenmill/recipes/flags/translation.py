@@ -136,12 +136,20 @@ def translate_flags(
     return overrides
 
 
-def declares_flag(values: yaml_values.Values, name: str) -> bool:
-    """Return whether a recipe has an option or an input with this name. No entry is imported for that."""
-    return bool(read_options(values).get(name)) or name in RecipeOutline(values).inputs
+def list_kept_flags(
+    values: yaml_values.Values, typed: Collection[str], *, may_import: bool = True
+) -> list[str]:
+    """Return the typed ones of ``LATER_COMMAND_OPTIONS`` that a recipe has as its own flags.
+
+    Without ``may_import``, no entry is imported, so only the recipe's options and inputs count.
+    """
+    outline = RecipeOutline(values)
+    declared = {*(name for name, option in read_options(values).items() if option), *outline.inputs}
+    names = [name for name in LATER_COMMAND_OPTIONS if name in typed]
+    return [name for name in names if name in declared or (may_import and _has_config_key(outline, name))]
 
 
-def has_config_key(outline: RecipeOutline, name: str) -> bool:
+def _has_config_key(outline: RecipeOutline, name: str) -> bool:
     """Return whether the config of some job has a key with this name."""
     return any("config" in path and path[-1] == name for path in outline.keys)
 
@@ -252,7 +260,7 @@ class _Translator:
         text = " ".join(flag.words)
         if name == "tokens" and TOKEN_COUNT.fullmatch(text) and not os.path.exists(text):
             return "train-tokens" if self.outline.select_jobs("training") else name
-        if name in self.inputs or (name in _LATER_ALIASES and has_config_key(self.outline, name)):
+        if name in self.inputs or (name in _LATER_ALIASES and _has_config_key(self.outline, name)):
             return name
         name = find_standard_name(name) or name
         if name == "tasks" and text.isdecimal():  # as in datatrove; no benchmark has such a name
