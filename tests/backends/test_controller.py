@@ -78,11 +78,12 @@ class Gates:
     """Inherited by the tests on the fake cluster and on the real one."""
 
     def test_a_run_is_completed_by_gates_alone(self, text_folder: Path, tmp_path: Path) -> None:
-        recipe: dict[str, Any] = {"shards": 12, "tasks": 4, "kill_flag": str(tmp_path / "flag")}
+        recipe: dict[str, Any] = {"shards": 12, "tasks": 1, "kill_flag": str(tmp_path / "flag")}
         run_recipe(make_recipe(text_folder, shards=12, tasks=4), str(tmp_path / "reference"), LocalExecutor())
         run = tmp_path / "run"
         site = prepare(text_folder, run, **recipe)
-        Path(recipe["kill_flag"]).touch()  # one task dies, so the jobs that wait for its array never start
+        # The only task dies, so the jobs behind it never start. A second task would do its shard instead.
+        Path(recipe["kill_flag"]).touch()
         invoke("resume", str(run), "--executor", "slurm", "--site", str(site), "--controller", "gate")
         wait_for(run, "complete")
         assert outputs(run) == outputs(tmp_path / "reference")
