@@ -3,11 +3,12 @@
 import itertools
 import shlex
 from collections.abc import Sequence
+from typing import cast
 
 from tokenmill import storage
 from tokenmill.api.options import Output
-from tokenmill.api.placement import PlacementOptions, make_executor, site_of
-from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of, uses_sbatch
+from tokenmill.backends.slurm.controller import Submitter
 from tokenmill.backends.slurm.follower import find_typing_time, list_active_runs, queue_follower
 from tokenmill.errors import ConfigError
 from tokenmill.executors.waiting.dependency import JOB_ID
@@ -68,9 +69,9 @@ def postpone_command(
     return True
 
 
-def _make_slurm_executor(placement: PlacementOptions) -> SlurmExecutor:
+def _make_slurm_executor(placement: PlacementOptions) -> Submitter:
     executor = make_executor(placement)
-    if not isinstance(executor, SlurmExecutor):
+    if not uses_sbatch(placement):
         raise ConfigError(
             "only a command for SLURM can wait in its queue",
             where="--after",
@@ -90,7 +91,7 @@ def _make_slurm_executor(placement: PlacementOptions) -> SlurmExecutor:
             where="--after, --dependency",
             fix="give each run and each job id with --after",
         )
-    return executor
+    return cast("Submitter", executor)
 
 
 def _without_option(typed: Sequence[str]) -> list[str]:

@@ -163,15 +163,14 @@ def build_for_plugin(folder: str | Path, frame: FrameType | None) -> PoolingExec
     site = arguments.pop(_PLUGIN_SITE, "")
     slurm_arguments = {}
     for name, value in arguments.items():
-        prefix, _, option = name.partition("_")
-        if prefix == PLUGIN_NAME:
+        if name.startswith(f"{PLUGIN_NAME}_"):
             raise ConfigError(
                 "unknown argument of AutoExecutor",
                 where=name,
                 expected=f"{_PLUGIN_SITE}, or an argument of SLURM's executor such as slurm_max_num_timeout",
             )
-        if prefix == "slurm":
-            slurm_arguments[option] = value
+        if name.startswith("slurm_"):
+            slurm_arguments[name.removeprefix("slurm_")] = value
     executor = PoolingExecutor(folder, **slurm_arguments)
     executor.site = site
     frame.f_locals["self"].cluster = "slurm"
