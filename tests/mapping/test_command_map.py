@@ -115,8 +115,11 @@ def test_stored_values_are_announced(monkeypatch):
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_reaches_the_command_and_leaves_no_result(number):
+    # The script waits with a builtin. bash 5.2 can loop for ever if SIGINT comes just after a fork.
+    os.mkfifo("silent")
     script = (
-        "trap 'sleep 0.3; touch saved; exit 0' INT TERM; echo begun; for _ in {1..300}; do sleep 0.1; done"
+        "trap 'sleep 0.3; touch saved; exit 0' INT TERM; echo begun; "
+        "for _ in {1..300}; do read -t 0.1 <>silent; done"
     )
     code = run_script(script, ".", os.environ, [lambda _: signal.raise_signal(number), len])
     assert code == -number
