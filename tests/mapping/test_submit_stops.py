@@ -142,6 +142,8 @@ def test_a_start_whose_task_was_killed_counts_as_a_start():
 @pytest.mark.parametrize("is_installed_program", [False, True])
 def test_lightning_gets_no_notice_on_which_it_would_requeue_a_cancelled_job(is_installed_program):
     flags = ["--no-torchrun-variables"] if is_installed_program else []
+    # A supervisor that polls between the record of a cancellation and its scancel sends the notice itself.
+    Path("site.yaml").write_text("poll_seconds: 600")
     if not is_installed_program:
         Path("lightning.py").touch()
         Path("train.py").write_text("import lightning" + WORKER)
