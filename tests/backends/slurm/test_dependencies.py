@@ -201,7 +201,7 @@ def test_a_run_waits_for_all_submissions_of_another_run(held, monkeypatch):
     data = str(Path("data,1").absolute())
     first_ids = poll_run(data).job_ids
     invoke(f"{RUN} --run-dir run --dependency afterok:{quote_run(data)} --detach")
-    assert list_queue()["gate"][1] == "afterany:" + ":".join(first_ids)
+    assert list_queue()["gate"][1] == ",".join(f"afterany:{job_id}" for job_id in first_ids)
 
     invoke("cancel data,1")
     invoke("resume data,1 --detach")
@@ -211,7 +211,7 @@ def test_a_run_waits_for_all_submissions_of_another_run(held, monkeypatch):
         patch.setenv("SLURM_JOB_NAME", "tokenmill-gate-00000000-c0")
         invoke("drive run --controller gate")
     assert not set(first_ids) & set(later_ids)
-    assert list_queue()["gate"][1] == "afterany:" + ":".join(later_ids)
+    assert list_queue()["gate"][1] == ",".join(f"afterany:{job_id}" for job_id in later_ids)
 
     invoke("cancel data,1")
     assert "has stopped before it was complete" in play_gate("run", monkeypatch, code=1)
