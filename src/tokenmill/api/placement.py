@@ -413,7 +413,9 @@ def _save_dependency(run_dir: str, placement: PlacementOptions) -> None:
     """Record a typed dependency. Without the option, a run on SLURM keeps the dependency that it has."""
     if placement.dependency is not None:
         set_dependency(run_dir, placement.dependency)
-    elif (dependency := read_open_dependency(run_dir)) and str(dependency) and not uses_sbatch(placement):
+        return
+    dependency = read_open_dependency(run_dir)
+    if dependency and str(dependency) and not uses_sbatch(placement):
         warn_once(f"the run has left SLURM, and no longer waits for {dependency}")
         set_dependency(run_dir, "")
 

@@ -150,6 +150,6 @@ def _query_state(job: Controller) -> str:
 
 def _cancel_waiting_controllers(run_url: str) -> None:
     """Cancel the dependency jobs and gates of a run, which wait for what the user has taken back."""
-    waiting = [each for each in controllers_of(run_url) if each.kind in (DEPENDENCY_KIND, "gate")]
+    waiting = [job for job in controllers_of(run_url) if job.kind in (DEPENDENCY_KIND, "gate")]
     if not is_controller():
-        cancel_jobs([Controller(run_url=run_url, kind=each.kind, token=each.token).name for each in waiting])
+        cancel_jobs([Controller(run_url=run_url, kind=job.kind, token=job.token).name for job in waiting])

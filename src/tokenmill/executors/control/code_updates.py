@@ -99,8 +99,8 @@ def _record_todays_code(
     code = {name: finder.find_code(node.job, jobs) for name, node in nodes.items()}
     for name, node in nodes.items():
         record_modules(node.folder, code[name].digests)
-    _warn_once_each(note for each in code.values() for note in each.notes)
-    return {name: each.digests for name, each in code.items()}
+    _warn_once_each(note for job_code in code.values() for note in job_code.notes)
+    return {name: job_code.digests for name, job_code in code.items()}
 
 
 def _warn_once_each(notes: Iterable[str]) -> None:

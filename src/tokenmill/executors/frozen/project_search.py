@@ -242,7 +242,9 @@ def _is_foreign(folder: str) -> bool:
         return True
     if os.path.isfile(os.path.join(folder, "__init__.py")):
         return False
-    return name == "wandb" or any(os.path.lexists(os.path.join(folder, each)) for each in _FOREIGN_MARKERS)
+    return name == "wandb" or any(
+        os.path.lexists(os.path.join(folder, marker)) for marker in _FOREIGN_MARKERS
+    )
 
 
 def _is_run(folder: str) -> bool:

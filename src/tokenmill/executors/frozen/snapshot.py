@@ -114,8 +114,10 @@ class Snapshot:
         }
         finder = CodeFinder(modules, run_url)
         code = {job.name: finder.find_code(job, jobs) for job in jobs}
-        of_projects = {path: file for each in code.values() for path, file in each.project_files.items()}
-        needed = set(own).union(*(each.needed for each in code.values()))
+        of_projects = {
+            path: file for job_code in code.values() for path, file in job_code.project_files.items()
+        }
+        needed = set(own).union(*(job_code.needed for job_code in code.values()))
         withheld = _list_hidden_from_team(of_projects.keys() - needed, run_url)
         for path in withheld:
             del of_projects[path]
@@ -123,7 +125,7 @@ class Snapshot:
         of_projects |= {os.path.realpath(path): file for path, file in of_projects.items()}
         own |= of_projects
         self.skipped = modules.skipped
-        self.notes = [note for each in code.values() for note in each.notes]
+        self.notes = [note for job_code in code.values() for note in job_code.notes]
         if withheld:
             self.notes.append(
                 "these files are not frozen, because your colleagues can read the run folder but not the "
@@ -148,7 +150,7 @@ class Snapshot:
                 file.path: (file.status.st_size, file.status.st_mtime_ns, file.digest)
                 for file in (*sources, *self._package.values())
             },
-            jobs={name: each.digests for name, each in code.items()},
+            jobs={name: job_code.digests for name, job_code in code.items()},
         )
 
     def store(self, run_url: str) -> None:

@@ -60,7 +60,8 @@ def split_conditions(text: str) -> list[tuple[str, str]]:
     if "," in text and "?" in text:
         raise _refuse(text, "join all conditions with , (all of them) or all with ? (any of them)")
     conditions = []
-    for clause in re.split("[,?]", text) if text else []:
+    clauses = re.split("[,?]", text) if text else []
+    for clause in clauses:
         kind, *targets = clause.split(":")
         if JOB_ID.fullmatch(clause):  # sbatch's default type
             conditions.append(("afterany", clause))

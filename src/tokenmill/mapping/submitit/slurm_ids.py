@@ -77,7 +77,7 @@ def show_own_ids(job_id: str, array_size: int, wrapper_folder: str, *, is_gang: 
         set_variables({f"SLURM_ARRAY_{name}": str(value) for name, value in array.items()})
 
     # A call that another call has submitted inherits that one's wrapper, which is not the real srun.
-    folders = [each for each in variable("PATH").split(os.pathsep) if Path(each).name != _WRAPPER_FOLDER]
+    folders = [entry for entry in variable("PATH").split(os.pathsep) if Path(entry).name != _WRAPPER_FOLDER]
     srun = shutil.which("srun", path=os.pathsep.join(folders))
     if srun and wrapper_folder and not is_gang:
         set_variables({"TOKENMILL_SRUN": srun, "PATH": os.pathsep.join([wrapper_folder, *folders])})

@@ -75,7 +75,7 @@ def poll_run(run_url: str, typed_at: float | None = None) -> AwaitedRun:
     if all(has_manifest(folder.url) for name, folder in folders_of(run_url).items() if name not in excused):
         return AwaitedRun("complete")
     # A controller may have submitted its successor and ended between our listing and SLURM's answer.
-    has_successor = any(each.token not in queue.submissions for each in controllers_of(run_url))
+    has_successor = any(controller.token not in queue.submissions for controller in controllers_of(run_url))
     try:
         job_ids.update(_find_launcher(run_url, record, has_driver=has_driver))
     except SubmissionError as error:
