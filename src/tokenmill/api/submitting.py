@@ -56,8 +56,8 @@ def load_script(
 ) -> RecipeRun:
     """Make the run of a command; an empty ``run_dir`` is named after the command.
 
-    A command that has finished becomes a new job if its code has changed, or with ``again``. A command
-    without ``on_restart`` has that of the run's last job, unless ``drops_on_restart`` is set.
+    A command that has finished becomes a new job if its code has changed, or with ``again``. An unchanged,
+    unfinished command keeps the ``on_restart`` of its job, unless ``drops_on_restart`` is set.
 
     Raises:
         ConfigError: the command or a flag is wrong, or the folder holds another kind of run.
@@ -145,7 +145,8 @@ def _refuse_to_overwrite_checkpoint(values: ScriptConfig) -> None:
         raise ConfigError(
             "the checkpoint exists already, and the first start of this command would not resume from it",
             where=path,
-            fix=f"to continue from it, also write {shlex.join(arguments)} at the end of the command; "
+            fix=f"to continue from it, also write {shlex.join(arguments)} at the end of the command, "
+            "and give --on-restart and --checkpoint too, which a changed command does not inherit; "
             "to begin from nothing and overwrite it, add --again",
         )
 

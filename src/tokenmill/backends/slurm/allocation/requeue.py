@@ -140,6 +140,7 @@ class Requeuer:
         if error.tag == "no_answer" and time.monotonic() < deadline:
             time.sleep(_PAUSE_SECONDS)
         else:
+            self.has_asked = False  # the user must resume the run after all
             self._final_refusal = RequeueRefusal(f"SLURM has not requeued it: {error.got or error.what}")
 
     def _ask_slurm(self) -> RequeueRefusal | None:
