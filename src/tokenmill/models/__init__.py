@@ -8,7 +8,7 @@ The modules, by purpose:
                        stored (identifies the model in a set of files), origins, by_name (Hub downloads),
                        tuning (the record of a model's fine-tuning runs)
     decoder            transformer, stage_boundary; its layers: attention, latent_attention, experts, norms,
-                       rope, per_layer
+                       rope, per_layer, mtp (multi-token prediction)
     recurrent layers   mamba, delta_net; their shared code: recurrent
     layers/            the protocol of mixers, feed-forwards and norms, and their sizes and costs
     parameters         parameters (placement, initialisation)

@@ -87,6 +87,10 @@ class ForwardContext:
         return () if cache is None else cache.states(layer, num_positions)
 
 
+BlockWrapper = Callable[[nn.Module, Tensor, ForwardContext], Tensor]
+"""Wrapper around the call of a block, for example for activation checkpointing."""
+
+
 class Attention(nn.Module):
     """The causal attention of one block.
 

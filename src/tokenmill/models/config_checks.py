@@ -37,6 +37,7 @@ _MAY_BE_ZERO = (
     "full_num_kv_heads",
     "num_shared_kv_layers",
     "per_layer_size",
+    "num_mtp_layers",
 )
 """The numeric options that may be 0. All other numeric options must be positive."""
 _OF_ANY_MODEL = ("tied_embeddings", "logit_soft_cap", "logit_divisor", "learned_positions", "model_type")
@@ -237,6 +238,14 @@ def _check_layers(config: Any) -> None:
             where="attention_layers",
             expected=f"numbers below num_layers={config.num_layers}, in a model with mamba or another mixer",
             got=", ".join(map(str, invalid_layers or config.attention_layers)),
+        )
+    if config.num_mtp_layers and config.mixer_fields and not config.attention_layers:
+        raise ConfigError(
+            "multi-token prediction adds an attention block, but this model has only recurrent layers",
+            where="num_mtp_layers",
+            expected="0, or a hybrid model with attention_layers",
+            got=str(config.num_mtp_layers),
+            fix="train without multi-token prediction, or keep attention in some blocks",
         )
     may_lack_mlp = config.mamba or config.mixer or config.feed_forward
     if not config.intermediate_size and not may_lack_mlp and not config.is_whole:

@@ -29,7 +29,9 @@ __all__ = [
     "is_hidden_matrix",
 ]
 
-OUTSIDE_WIDTH = r"(^|\.)(embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$|^other\."
+OUTSIDE_WIDTH = (
+    r"(^|\.)(embed|mtp_embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$|^other\."
+)
 """Matches the names of matrices in which at most one dim grows with the model's width.
 
 muP treats all other matrices as hidden matrices.
@@ -99,12 +101,12 @@ def _mlp(name: str, config: TransformerConfig, ranks: RankOf) -> Iterator[Parame
 
 
 def end_pieces(
-    config: TransformerConfig, *, tp: int, has_embedding: bool, has_head: bool
+    config: TransformerConfig, *, tp: int, has_embedding: bool, has_head: bool, ep: int = 1
 ) -> Iterator[ParameterShard]:
-    """Yield the parameter shards outside the blocks: embeddings, final norm and output layer.
+    """Yield the parameter shards outside the blocks: embeddings, final norm, output layer and MTP layers.
 
-    ``has_embedding`` and ``has_head`` select the ends of the model that a pipeline stage holds. ``tp`` and
-    the errors are as in ``block_pieces``.
+    ``has_embedding`` and ``has_head`` select the ends of the model that a pipeline stage holds. ``tp``,
+    ``ep`` and the errors are as in ``block_pieces``.
     """
     if config.is_whole:
         end_shards = load_with_torch("whole.trace").list_shapes(config).ends
@@ -128,6 +130,22 @@ def end_pieces(
     if has_head:
         yield from _stream_norm("norm", config, tp, is_there=True)
         yield ParameterShard(name="head.weight", shape=embedding_shape, is_tied=config.tied_embeddings)
+        yield from mtp_pieces(config, tp=tp, ep=ep)
+    if has_head and config.tied_copy == "mtp_embed.weight":
+        yield ParameterShard(name="mtp_embed.weight", shape=embedding_shape, is_tied=True)
+
+
+def mtp_pieces(config: TransformerConfig, *, tp: int, ep: int) -> Iterator[ParameterShard]:
+    """Yield the parameter shards of all MTP layers, with their full names. See ``block_pieces``."""
+    hidden_size = config.hidden_size
+    for depth, layer in enumerate(config.mtp_layers):
+        prefix = f"mtp.{depth}"
+        yield from _stream_norm(f"{prefix}.embed_norm", config, tp, is_there=True)
+        yield from _stream_norm(f"{prefix}.hidden_norm", config, tp, is_there=True)
+        yield from linear_shards(f"{prefix}.projection", hidden_size, 2 * hidden_size)
+        for shard in block_pieces(config.with_mtp_blocks, layer, tp=tp, ep=ep):
+            yield replace(shard, name=f"{prefix}.block.{shard.name}")
+        yield from _stream_norm(f"{prefix}.norm", config, tp, is_there=True)
 
 
 def _layer_shards(

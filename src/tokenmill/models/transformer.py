@@ -29,6 +29,7 @@ from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
 from tokenmill.models.attention import (
     Attend,
+    BlockWrapper,
     ForwardContext,
     KVCache,
     PartRunner,
@@ -39,6 +40,7 @@ from tokenmill.models.attention import (
 )
 from tokenmill.models.experts import Experts
 from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.norms import LayerNorm, RMSNorm
 from tokenmill.models.parameters import fill_buffers, initialise
 from tokenmill.models.per_layer import PerLayerEmbedding, PerLayerInput
@@ -56,6 +58,7 @@ from tokenmill.parallel.tensor_parallel import (
     VocabularyEmbedding,
     columns,
     enter,
+    look_up,
     with_key_group,
     with_sharing,
 )
@@ -260,10 +263,6 @@ class DecoderBlock(nn.Module):
         return mixed_bph if self.attention_end_norm is None else self.attention_end_norm(mixed_bph)
 
 
-BlockWrapper = Callable[[nn.Module, Tensor, ForwardContext], Tensor]
-"""Wrapper around the call of a block, for example for activation checkpointing."""
-
-
 class Transformer(nn.Module):
     """The decoder, or one rank's shard of it.
 
@@ -274,13 +273,16 @@ class Transformer(nn.Module):
 
     Without a layout, a tied output layer uses the embedding's weight directly. With a layout, it is a
     separate parameter, ``head.weight``. The two gradients are then summed in the same order for any number of
-    ranks, and the two parameters stay equal.
+    ranks, and the two parameters stay equal. For the same reason, the MTP layers of a model with untied
+    embeddings read a tied copy of the embedding, ``mtp_embed.weight``. With tied embeddings they read
+    ``head.weight``, so no model has more than one copy.
 
     Attributes:
         config: the model's config.
         layout: this rank's process groups. The default is a single process that does not need to train.
         chunk: the layers that this rank holds. The default is all.
         boundary: the format of the tensor that one chunk passes to the next.
+        mtp: the layers of multi-token prediction by depth. Only the chunk with the output layer has any.
         tied: for each tied parameter, the name of the parameter that it copies, which may be on another rank.
 
     Raises:
@@ -315,6 +317,10 @@ class Transformer(nn.Module):
             self._rows = vocabulary_part(config.vocab_size, self.layout.tp)
         if self.chunk.has_head and (has_own_head or not self.chunk.has_embedding):
             self._add_head()
+        self.mtp = nn.ModuleList()
+        self.mtp_embed: VocabularyEmbedding | None = None
+        if self.chunk.has_head and config.num_mtp_layers:
+            self._add_mtp(has_own_embedding=layout is not None or not self.chunk.has_embedding)
         if not any(parameter.is_meta for parameter in self.parameters()):
             initialise(self, seed=0)
 
@@ -324,13 +330,26 @@ class Transformer(nn.Module):
             self.tied["head.weight"] = "embed.weight"
             self.head.placements["weight"] = replace(self.head.placements["weight"], is_owner=False)
 
+    def _add_mtp(self, *, has_own_embedding: bool) -> None:
+        config = self.config
+        for layer in config.mtp_layers:
+            block = DecoderBlock(config.with_mtp_blocks, layer, self.layout)
+            build_norm = functools.partial(_norm, config, layer, self.layout)
+            self.mtp.append(MTPLayer(config.hidden_size, block, build_norm, self.layout))
+        if has_own_embedding and not config.tied_embeddings:
+            self.mtp_embed = VocabularyEmbedding(config.vocab_size, config.hidden_size, self.layout)
+            self.tied["mtp_embed.weight"] = "embed.weight"
+            placements = self.mtp_embed.placements
+            placements["weight"] = replace(placements["weight"], is_owner=False)
+
     def share_tied(self) -> None:
-        """Make a tied output layer share the embedding's memory, if this rank holds both.
+        """Make a tied copy of the embedding share the embedding's memory, if this rank holds both.
 
         Call this once the model is on its device, because moving it gives every parameter its own memory.
         """
         if self.tied and self.chunk.has_embedding and self.head is not None:
-            self.head.weight.data = self.embed.weight.data
+            for name in self.tied:
+                self.get_parameter(name).data = self.embed.weight.data
 
     @property
     def head_weight(self) -> Tensor:
@@ -398,14 +417,8 @@ class Transformer(nn.Module):
             x_bph, per_layer, shared_keys = self.boundary.unpack(inputs, self.chunk.first_layer)
 
         # Run the blocks, with the values that they all share.
-        call = ForwardContext(
-            rope=rope or all_tables(self.config, positions, x_bph.dtype),
-            attend=attend if isinstance(attend, tuple) else (attend, attend),
-            cache=cache,
-            query_factors=query_factors(self.config, positions, x_bph.dtype),
-            document_positions=positions if isinstance(attend, WithinDocuments) else None,
-            shared_keys=shared_keys,
-        )
+        call = self.build_context(x_bph, positions=positions, attend=attend, cache=cache, rope=rope)
+        call.shared_keys.update(shared_keys)
         layer_inputs = () if per_layer is None else torch.split(per_layer, self.config.per_layer_size, dim=-1)
         for layer, block in enumerate(self.layers.values(), start=self.chunk.first_layer):
             if layer_inputs:
@@ -414,6 +427,64 @@ class Transformer(nn.Module):
         if not self.chunk.has_head:
             return self.boundary.pack(x_bph, per_layer, shared_keys)
         return times(self.norm(x_bph), self.config.output_factor)
+
+    def build_context(
+        self,
+        x_bph: Tensor,
+        *,
+        positions: Tensor | None = None,
+        mask: Tensor | None = None,
+        attend: Attend | tuple[Attend, Attend] | None = None,
+        cache: KVCache | None = None,
+        rope: tuple[RopeTables, RopeTables] | None = None,
+    ) -> ForwardContext:
+        """Return the values that all blocks share in a pass over the residual stream ``x_bph``.
+
+        The options are those of ``forward``.
+        """
+        if attend is None:
+            attend = self._attention_functions(positions, mask, is_cached=cache is not None)
+        if positions is None:
+            seq_len = x_bph.shape[1] * (self.layout.tp.size if self.layout.sequence_parallel else 1)
+            positions = torch.arange(seq_len, device=x_bph.device)[None]
+        return ForwardContext(
+            rope=rope or all_tables(self.config, positions, x_bph.dtype),
+            attend=attend if isinstance(attend, tuple) else (attend, attend),
+            cache=cache,
+            query_factors=query_factors(self.config, positions, x_bph.dtype),
+            document_positions=positions if isinstance(attend, WithinDocuments) else None,
+        )
+
+    def forward_mtp(
+        self,
+        depth: int,
+        hidden: Tensor,
+        next_ids: Tensor,
+        call: ForwardContext,
+        through: BlockWrapper | None = None,
+    ) -> Tensor:
+        """Run one MTP layer, in the chunk with the output layer.
+
+        Args:
+            depth: the index of the MTP layer, from 0. In a KV cache, its block is layer num_layers + depth.
+            hidden: [B, P, H], the result of ``forward`` at depth 0, and otherwise of the previous depth.
+            next_ids: [B, S] int64, the tokens that ``hidden`` predicts.
+            call: the result of ``build_context``, with the positions of ``hidden``.
+            through: a wrapper for the call of the block.
+
+        Returns:
+            [B, P, H], from which ``logits`` and ``loss`` predict the tokens that follow ``next_ids``.
+        """
+        factor = self.config.output_factor
+        embedded = times(self._embed_for_mtp(next_ids), self.config.embedding_factor)
+        return times(self.mtp[depth](embedded, times(hidden, 1 / factor), call, through), factor)
+
+    def _embed_for_mtp(self, ids: Tensor) -> Tensor:
+        """Look up tokens in this chunk's tied copy of the embedding, or else in the embedding itself."""
+        if "head.weight" in self.tied:
+            return look_up(ids, self.head_weight, self._rows, self.layout)
+        embedded: Tensor = self.embed(ids) if self.mtp_embed is None else self.mtp_embed(ids)
+        return embedded
 
     def _attention_functions(
         self, positions: Tensor | None, mask: Tensor | None, *, is_cached: bool

@@ -212,6 +212,12 @@ class TransformerConfig:
     """Describes a model that the transformers library runs. An import sets this, along with the sizes."""
     attention_layers: tuple[int, ...] = ()
     """The blocks that keep attention in a hybrid model with mamba, delta_net or mixer, numbered from 0."""
+    num_mtp_layers: int = added(0)
+    """Depth of multi-token prediction (MTP), as in DeepSeek-V3. 0 means none.
+
+    Each depth has one more block, which predicts one token further ahead. The block has full attention, and
+    experts if the model's last block has them.
+    """
     mup_base_hidden_size: int = 0
     """Base width of muP (arXiv:2203.03466), at which hyperparameters were tuned. 0 turns muP off.
 
@@ -354,6 +360,38 @@ class TransformerConfig:
         return not self.learned_positions and layer not in self.no_rope_layers
 
     @property
+    def mtp_layers(self) -> range:
+        """The layer numbers of the MTP blocks, which follow those of the decoder's blocks."""
+        return range(self.num_layers, self.num_layers + self.num_mtp_layers)
+
+    @property
+    def with_mtp_blocks(self) -> "TransformerConfig":
+        """A config without MTP in which the blocks ``mtp_layers`` describe this model's MTP blocks.
+
+        Use it only for questions about those blocks.
+        """
+        layers = self.mtp_layers
+        uses_rope = any(self.rotates(layer) for layer in range(self.num_layers) if self.attends(layer))
+        return replace(
+            self,
+            num_layers=layers.stop,
+            num_mtp_layers=0,
+            full_layers=(*self.full_layers, *layers) if self.sliding_window else (),
+            attention_layers=(*self.attention_layers, *layers) if self.mixer_fields else (),
+            no_rope_layers=() if uses_rope else tuple(layers),
+            num_dense_layers=self.num_dense_layers if self.has_experts(self.num_layers - 1) else layers.stop,
+            num_shared_kv_layers=0,
+            per_layer_size=0,
+        )
+
+    @property
+    def tied_copy(self) -> str | None:
+        """The name of the parameter that is a copy of the embedding in a training run, if there is one."""
+        if self.tied_embeddings:
+            return "head.weight"
+        return "mtp_embed.weight" if self.num_mtp_layers else None
+
+    @property
     def named_layers(self) -> dict[str, Mapping[str, Any]]:
         """The class name and options of each custom layer, by config field. The classes are not imported."""
         return {name: values for name in BASES if (values := getattr(self, name)) is not None}
@@ -454,7 +492,17 @@ class TransformerConfig:
             return int(load_with_torch("whole.trace").list_shapes(self).num_parameters)
         embeddings = self.vocab_size * self.hidden_size * (1 if self.tied_embeddings else 2)
         blocks = sum(self.of_layer(layer)._block_parameters(layer) for layer in range(self.num_layers))
-        return embeddings + self.num_input_parameters + blocks + self._norm_parameters
+        others = self.num_input_parameters + self._norm_parameters + self.num_mtp_parameters
+        return embeddings + blocks + others
+
+    @property
+    def num_mtp_parameters(self) -> int:
+        """The number of parameters of the MTP layers: a block, a projection and three norms for each."""
+        if not self.num_mtp_layers:
+            return 0
+        layer = self.num_layers
+        block = self.with_mtp_blocks.of_layer(layer)._block_parameters(layer)
+        return self.num_mtp_layers * (block + 2 * self.hidden_size**2 + 3 * self._norm_parameters)
 
     @property
     def num_input_parameters(self) -> int:
@@ -516,7 +564,7 @@ class TransformerConfig:
     def num_active_parameters(self) -> int:
         """The number of weights that each token is multiplied by.
 
-        Only a token's active experts count, and the embedding's look-up does not.
+        Only a token's active experts count, and the embedding's look-up does not. Neither do MTP layers.
         """
         blocks = sum(map(self.active_matrices, range(self.num_layers)))
         if self.is_whole:
@@ -528,7 +576,8 @@ class TransformerConfig:
 
         Following PaLM (arXiv:2204.02311, appendix B), each active weight counts 6, including the output layer
         but not the embedding's look-up. Each attention layer adds 12·N·D·S for its scores, where S is at most
-        the sliding window. Recurrent layers add the operations of their recurrence.
+        the sliding window. Recurrent layers add the operations of their recurrence. Each MTP layer adds its
+        block, its projection and another pass of the output layer.
 
         Args:
             seq_len: the sequence length, S.
@@ -536,12 +585,20 @@ class TransformerConfig:
                 Megatron-LM.
         """
         total = 6.0 * self.num_active_parameters
-        feed_forward = self.find_layer("feed_forward")
         for layer in range(self.num_layers):
-            causal_factor = 0.5 if is_causal and self.attends(layer) else 1.0
-            total += causal_factor * self.mixer_of(layer).other_flops(self.of_layer(layer), layer, seq_len)
-            total += feed_forward.other_flops(self, layer, seq_len) if feed_forward else 0.0
+            total += self._other_flops(layer, seq_len, is_causal=is_causal)
+        for layer in self.mtp_layers:
+            projection_and_head = self.hidden_size * (2 * self.hidden_size + self.vocab_size)
+            total += 6.0 * (self.with_mtp_blocks.active_matrices(layer) + projection_and_head)
+            total += self.with_mtp_blocks._other_flops(layer, seq_len, is_causal=is_causal)
         return total
+
+    def _other_flops(self, layer: int, seq_len: int, *, is_causal: bool) -> float:
+        """Return a block's operations per trained token, without the matmuls with its weights."""
+        causal_factor = 0.5 if is_causal and self.attends(layer) else 1.0
+        total = causal_factor * self.mixer_of(layer).other_flops(self.of_layer(layer), layer, seq_len)
+        feed_forward = self.find_layer("feed_forward")
+        return total + (feed_forward.other_flops(self, layer, seq_len) if feed_forward else 0.0)
 
 
 def check_tensor_parallel(

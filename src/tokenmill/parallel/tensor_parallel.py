@@ -274,9 +274,14 @@ class VocabularyEmbedding(nn.Module):
         """Map token ids [B, S] to embeddings [B, S or S / tp, H]."""
         if self.quantised is not None:
             return self.quantised(ids)
-        if self._layout.tp.size == 1:
-            return functional.embedding(ids, self.weight, sparse=self.sparse)
-        outside = (ids < self._part.start) | (ids >= self._part.end)
-        rows = (ids - self._part.start).masked_fill(outside, 0)
-        vectors = functional.embedding(rows, self.weight, sparse=self.sparse)
-        return leave(vectors.masked_fill(outside[..., None], 0.0), self._layout)
+        return look_up(ids, self.weight, self._part, self._layout, sparse=self.sparse)
+
+
+def look_up(ids: Tensor, weight: Tensor, part: DimSlice, layout: Layout, *, sparse: bool = False) -> Tensor:
+    """Return the embeddings [B, S or S / tp, H] of ids [B, S], given the rows ``part`` of the table."""
+    if layout.tp.size == 1:
+        return functional.embedding(ids, weight, sparse=sparse)
+    outside = (ids < part.start) | (ids >= part.end)
+    rows = (ids - part.start).masked_fill(outside, 0)
+    vectors = functional.embedding(rows, weight, sparse=sparse)
+    return leave(vectors.masked_fill(outside[..., None], 0.0), layout)
