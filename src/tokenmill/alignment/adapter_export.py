@@ -20,7 +20,7 @@ from tokenmill.config import values
 from tokenmill.errors import InputError
 from tokenmill.inference.merged_checkpoints import has_adapter, open_base
 from tokenmill.inputs.adapter_names import TUNING_NAME
-from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
+from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.parallel.devices import dtype_name
@@ -99,7 +99,7 @@ def _convert_checkpoint(trained: Checkpoint, base: Checkpoint) -> tuple[dict[str
         TransformerConfig(**trained.state.model),
         {name.removeprefix("model."): trained.read(exact_name(trained, name)) for name in names},
         values.build(LoraConfig, options["lora"], trained.url),
-        is_multimodal=base.state.extra.get(MULTIMODAL_KEY, False),
+        is_multimodal=is_multimodal_decoder(base.state),
         base=base,
     )
     tuning = Tuning.from_record(add_history(trained.state.extra.get(TUNING_KEY), base.state))

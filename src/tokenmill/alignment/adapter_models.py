@@ -47,7 +47,14 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
     with _merge(
         task.inputs("model"), task.inputs("adapter"), given_tokenizer, folder, config.implementation
     ) as merged:
-        publish_weights(task, merged.weights, merged.state, shard_bytes=config.shard_bytes, is_compact=True)
+        publish_weights(
+            task,
+            merged.weights,
+            merged.state,
+            shard_bytes=config.shard_bytes,
+            is_compact=True,
+            carried_from=merged.base,
+        )
     write_tokenizer(task, merged.tokenizer)
     if merged.warnings:
         task.report.note(f"Warnings of {task.job.name}", *merged.warnings, kind="warning")
@@ -68,7 +75,12 @@ def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
     model = replace(adapter, url=f"{folder}/checkpoint", tokenizer_url=f"{folder}/tokenizer")
     with _open_merged(adapter) as merged:
         write_checkpoint(
-            model.url, merged.weights, merged.state, ModelImportConfig.shard_bytes, is_compact=True
+            model.url,
+            merged.weights,
+            merged.state,
+            ModelImportConfig.shard_bytes,
+            is_compact=True,
+            carried_from=merged.base,
         )
     for name, data in files_of(merged.tokenizer).items():
         storage.write_atomic(storage.join(model.tokenizer_url, name), data)

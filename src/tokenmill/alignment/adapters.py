@@ -62,6 +62,7 @@ from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, text_only_name
 from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
@@ -574,7 +575,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
         state = replace(state, extra={**state.extra, TUNING_KEY: tuning})
     folder = storage.join(task.progress_url, "result")
     boxes = ((name.removeprefix("model."), Box.whole(value)) for name, value in merged.weights)
-    write_weights(boxes, folder, state, alone(torch.device("cpu")))
+    write_weights(boxes, folder, state, alone(torch.device("cpu")), carried_from=merged.base)
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, merged.tokenizer)
     tensor_files.remove(grown_folder)
@@ -588,6 +589,8 @@ class MergedModel:
     weights: Iterator[tuple[str, Tensor]]
     """The merged tensors with their checkpoint names. Each is computed when the iterator reaches it."""
     state: State
+    base: Checkpoint
+    """The base model, whose carried tensors belong to the merged model too."""
     tokenizer: Tokenizer
     num_matrices: int
     warnings: Sequence[str]
@@ -617,6 +620,7 @@ def merge_adapter(
         job: the job to which the user gave the base model. Empty if the adapter's config names the model.
     """
     # Add the adapter's new tokens to the base model, and read the adapter.
+    source = without_mtp(source)  # an adapter leaves the MTP layers unchanged
     original_source = source
     urls = find_files(pieces)
     if TOKENS_NAME in urls:
@@ -655,6 +659,7 @@ def merge_adapter(
     return MergedModel(
         weights=_merged_weights(source, factors, rounded, saved),
         state=replace(source.state, model=model, extra=extra),
+        base=source,
         tokenizer=chosen,
         num_matrices=len(factors),
         warnings=[*plan.warnings, *warnings],

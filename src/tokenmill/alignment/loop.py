@@ -41,7 +41,7 @@ from tokenmill.checkpoint.index import TUNING_KEY
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_missing_tools
-from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
+from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
@@ -323,9 +323,12 @@ def write_model(
         weights = tuned.merged()
         if model.role.head == "tokens":
             extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
-    # Leave the tokenizer out of the policies written at every step, since the samplers' job has it.
+    # The policies that are written at every step serve only the samplers, whose job has the tokenizer.
+    # Neither they nor a reward model need the carried tensors.
     files = session.tokenizer_files if tuned else {}
-    write_weights(weights, folder, replace(model.state, step=step, extra=extra), model.layout.everyone, files)
+    carried_from = model.source if tuned and model.role.head == "tokens" else None
+    state = replace(model.state, step=step, extra=extra)
+    write_weights(weights, folder, state, model.layout.everyone, files, carried_from)
 
 
 def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, Any] | None) -> None:
@@ -348,7 +351,7 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
         write_weights(tuned.learned.items(), folder, model.state, model.layout.everyone)
         if task.rank == 0:
             factors = tensor_files.open_folder(folder).tensors()
-            is_multimodal = model.state.extra.get(MULTIMODAL_KEY, False)
+            is_multimodal = is_multimodal_decoder(model.state)
             adapters.write_adapter(
                 task, model.config, factors, lora, is_multimodal=is_multimodal, base=model.source
             )

@@ -20,7 +20,7 @@ from tokenmill.tokens.new_tokens import NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.special import GENERATION_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import write_checkpoint
-from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model
+from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model, mark_new_tokens
 
 __all__ = ["TOKENS_NAME"]
 
@@ -61,7 +61,7 @@ def with_tokens_of_adapter(
         addition = add_tokens(grown, group)
         weights, state = grow_model(source, grown, addition)
         target = storage.join(folder, str(min(addition.pieces)))
-        source = write_checkpoint(target, weights, state, SHARD_BYTES)
+        source = write_checkpoint(target, weights, state, SHARD_BYTES, carried_from=mark_new_tokens(source))
         grown = addition.tokenizer
     if misplaced := _find_misplaced(grown, listed):
         raise IdentityError(

@@ -78,6 +78,8 @@ class Saver:
         self.progress = Checkpointer(
             task.progress_url, self._identity, session.world.everyone, task.log, policy, task
         )
+        if not config.lora and model.role.head == "tokens":  # only then is a checkpoint a complete model
+            self.progress.carried_from = model.source
         self.task_metrics = TaskMetrics(config, session, model, tuning)
         self.assessor = None
         if isinstance(method, Assessed):

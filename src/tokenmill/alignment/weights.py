@@ -195,8 +195,12 @@ def write_weights(
     state: State,
     everyone: Group,
     tokenizer_files: Mapping[str, bytes] | None = None,
+    carried_from: Checkpoint | None = None,
 ) -> None:
-    """Write a checkpoint without optimizer state. All ranks must call this, and it waits for them."""
+    """Write a checkpoint without optimizer state. All ranks must call this, and it waits for them.
+
+    The checkpoint also gets the carried tensors of ``carried_from``.
+    """
     # The index is removed first and written last, so an interrupted write leaves no valid checkpoint.
     if everyone.rank == 0:
         storage.remove(storage.join(folder, tensor_files.INDEX_NAME))
@@ -208,7 +212,7 @@ def write_weights(
     shards = [shard for rank_shards in gather_objects(local_shards, everyone) for shard in rank_shards]
     if everyone.rank == 0:
         shards += write_tokenizer_files(folder, tokenizer_files or {})
-        tensor_files.write_index(folder, state, shards)
+        tensor_files.write_index(folder, state, shards, carried_from=carried_from)
     barrier(everyone)
 
 

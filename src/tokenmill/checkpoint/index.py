@@ -12,7 +12,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 from tokenmill import storage
@@ -74,6 +74,10 @@ ORIGIN_KEY = "imported_from"
 
 Adding new tokens keeps this key. A job that changes the weights must drop it.
 """
+CARRIED_PREFIX = "carried."
+"""Prefix of the tensors that jobs pass on without loading them, such as a vision encoder's."""
+CARRIED_KEY = "carried"
+"""Key in a checkpoint's ``extra``: the description of those tensors. See ``models.carried``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -286,7 +290,16 @@ def read_index(url: str) -> dict[str, Any]:
 
 def state_of(index: Mapping[str, Any]) -> State:
     """Extract a checkpoint's metadata from its parsed index."""
-    return State(**{key: index[key] for key in ("step", "consumed_tokens", "model", "extra")})
+    state = State(**{key: index[key] for key in ("step", "consumed_tokens", "model", "extra")})
+    # Some jobs of earlier releases copy a checkpoint's ``extra``, but not its carried tensors.
+    return replace(state, extra=drop_unfounded_record(state.extra, index.get("tensors", ())))
+
+
+def drop_unfounded_record(extra: Mapping[str, Any], names: Iterable[str]) -> Mapping[str, Any]:
+    """Return ``extra`` without its record of carried tensors, if the tensors ``names`` include none."""
+    if CARRIED_KEY not in extra or any(name.startswith(CARRIED_PREFIX) for name in names):
+        return extra
+    return {key: value for key, value in extra.items() if key != CARRIED_KEY}
 
 
 def metrics_files(url: str) -> dict[int, str]:

@@ -16,8 +16,9 @@ A checkpoint can also refer to an external model's safetensors files instead of 
 ``sources``). A box in such a file names its ``tensor`` there, and the ``start`` and ``strides`` of its values
 within that tensor.
 
-Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``. This module is independent of
-the model's architecture.
+Tensors are named ``model.<parameter>`` and ``optimizer.<state>.<parameter>``. Tensors named ``carried.…``
+belong to the model too, but no job loads them: ``write_index`` copies them from the checkpoint that the job
+started from. This module is independent of the model's architecture.
 """
 
 import json
@@ -33,11 +34,14 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.checkpoint.index import (
+    CARRIED_KEY,
+    CARRIED_PREFIX,
     FORMAT_VERSION,
     IN_PLACE_VERSION,
     INDEX_NAME,
     STORED_DTYPES,
     State,
+    drop_unfounded_record,
     dump_index,
     list_steps,
     read_index,
@@ -69,8 +73,6 @@ __all__ = [
 
 Shape = tuple[int, ...]
 
-_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in (*STORED_DTYPES, "uint8")}
-"""The supported dtypes by name. uint8 is used only for optimizer state."""
 _CODES = {
     "float64": "F64",
     "float32": "F32",
@@ -78,8 +80,21 @@ _CODES = {
     "float16": "F16",
     "int64": "I64",
     "uint8": "U8",
+    "int8": "I8",
+    "int16": "I16",
+    "int32": "I32",
+    "bool": "BOOL",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+    "float8_e8m0fnu": "F8_E8M0",
 }
 """The safetensors code of each dtype."""
+_DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _CODES if hasattr(torch, name)}
+"""The dtypes that carried tensors can have. Others have ``STORED_DTYPES``, or uint8 in optimizer state."""
+_FIRST_CARRIED_SHARD = 9_000_000
+"""The number of the first file with copies of carried tensors, which is beyond the files of any rank."""
+_CARRIED_FILE_BYTES = 256 << 20
+"""Bytes of carried tensors after which a file is written. This much is held in memory at a time."""
 _MAX_MAPPED_BYTES = 64 << 20
 """Number of bytes to read before unmapping the files, whose pages count as resident memory until then."""
 _NAMES = {code: name for name, code in _CODES.items()}
@@ -155,6 +170,7 @@ def write_index(
     *,
     in_place: Mapping[str, dict[str, Any]] | None = None,
     sources: Mapping[str, str] | None = None,
+    carried_from: "Checkpoint | None" = None,
 ) -> None:
     """Write a checkpoint's index, which makes the checkpoint complete.
 
@@ -164,6 +180,7 @@ def write_index(
         shards: the results of ``write_shard`` on all ranks, in rank order.
         in_place: index entries of further tensors, which stay in an external model's files.
         sources: the SHA-256 of each of those external files, by URL.
+        carried_from: the checkpoint whose carried tensors are copied into the folder, with their record.
 
     Raises:
         FormatError: the boxes of a tensor disagree, overlap or do not cover it.
@@ -171,16 +188,21 @@ def write_index(
     """
     for name, entry in (in_place or {}).items():
         _check_cover(name, entry)
+    extra = dict(state.extra)
+    if carried_from is not None and CARRIED_KEY in carried_from.state.extra:
+        shards = [*shards, *_copy_carried(carried_from, folder_url)]
+        extra[CARRIED_KEY] = carried_from.state.extra[CARRIED_KEY]
     tensors = _join_shards(shards)
     assert tensors.keys().isdisjoint(in_place or ())
+    tensors |= in_place or {}
     index = {
         "format_version": FORMAT_VERSION,
         "step": state.step,
         "consumed_tokens": state.consumed_tokens,
         "model": dict(state.model),
-        "extra": dict(state.extra),
+        "extra": drop_unfounded_record(extra, tensors),
         "files": {shard["file"]: shard["sha256"] for shard in shards},
-        "tensors": {**tensors, **(in_place or {})},
+        "tensors": tensors,
     }
     if sources:
         index |= {"format_version": IN_PLACE_VERSION, "sources": dict(sources)}
@@ -189,6 +211,47 @@ def write_index(
     if not storage.publish_once(url, data) and not _is_same_json(storage.read_bytes(url), data):
         raise StorageError(
             "a different checkpoint already exists at this path", where=url, fix="remove it, then run again"
+        )
+
+
+def _copy_carried(source: "Checkpoint", folder_url: str) -> list[dict[str, Any]]:
+    """Copy a checkpoint's carried tensors into files of their own, and return the entries of these files.
+
+    Raises:
+        FormatError: a file from which the tensors are copied is damaged.
+    """
+    # A training run copies these tensors from each checkpoint to the next. Without this check, a damaged file
+    # would get a valid checksum in the copy.
+    for name, url in source.files.items():
+        number = name.removeprefix("shard-").removesuffix(".safetensors")
+        if number.isdigit() and int(number) >= _FIRST_CARRIED_SHARD:
+            _verify_file(url, source.sha256_of(name))
+    names = [name for name in source.names if name.startswith(CARRIED_PREFIX)]
+    shards: list[dict[str, Any]] = []
+    boxes: dict[str, Box] = {}
+    num_bytes = 0
+    for name in names:
+        boxes[name] = Box.whole(source.read(name))
+        num_bytes += boxes[name].values.nbytes
+        if num_bytes >= _CARRIED_FILE_BYTES or name == names[-1]:
+            source.close()  # the mapped pages would count as resident memory
+            shards.append(write_shard(folder_url, _FIRST_CARRIED_SHARD + len(shards), boxes))
+            boxes = {}
+            num_bytes = 0
+    return shards
+
+
+def _verify_file(url: str, expected: str) -> None:
+    """Raise ``FormatError`` unless a checkpoint's file has the SHA-256 ``expected``."""
+    with storage_errors(url, "read"):
+        got = storage.sha256_of(url)
+    if got != expected:
+        raise FormatError(
+            "a file of the checkpoint is damaged",
+            where=url,
+            expected=f"sha256 {expected}",
+            got=f"sha256 {got}",
+            fix="use an older step",
         )
 
 
@@ -235,11 +298,12 @@ def _join_parts(name: str, parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]
     return entry
 
 
-def _dtype_name(dtype: torch.dtype, where: str) -> str:
-    for name, known in _DTYPES.items():
-        if known is dtype:
-            return name
-    raise FormatError("a checkpoint cannot store this dtype", where=where, got=str(dtype))
+def _dtype_name(dtype: torch.dtype, tensor_name: str) -> str:
+    name = str(dtype).removeprefix("torch.")
+    allowed = _DTYPES if tensor_name.startswith(CARRIED_PREFIX) else (*STORED_DTYPES, "uint8")
+    if name not in allowed:
+        raise FormatError("a checkpoint cannot store this dtype", where=tensor_name, got=str(dtype))
+    return name
 
 
 def _check_cover(name: str, entry: Mapping[str, Any]) -> None:
@@ -349,18 +413,7 @@ class Checkpoint:
         for source in sorted(self._sources.digests)[part::num_parts]:
             self._sources.find_unchanged(source, trusts_times=False)
         for name in sorted(self._sha256)[part::num_parts]:
-            url = self._urls[name]
-            expected = self._sha256[name]
-            with storage_errors(url, "read"):
-                got = storage.sha256_of(url)
-            if got != expected:
-                raise FormatError(
-                    "a file of the checkpoint is damaged",
-                    where=url,
-                    expected=f"sha256 {expected}",
-                    got=f"sha256 {got}",
-                    fix="use an older step",
-                )
+            _verify_file(self._urls[name], self._sha256[name])
 
     def shape(self, name: str) -> Shape:
         """Return the global shape of a tensor."""

@@ -42,6 +42,7 @@ from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
 from tokenmill.models.layers.named import changed_code_warning
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.stored import read_stated_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -218,7 +219,7 @@ def _read_generation_config(url: str, names: set[str], tokenizer: Tokenizer) -> 
 def inspect_model(source: ResolvedModel) -> tuple[TransformerConfig, bool]:
     """Return a model's config and whether it is a quantized GGUF file, without reading its weights."""
     if source.state is not None:
-        return TransformerConfig(**source.state.model), False
+        return replace(TransformerConfig(**source.state.model), num_mtp_layers=0), False
     if source.stored.kind == "huggingface":
         return HfModel(source.url, source.implementation).config, False
     model = GgufModel(source.stored.url)
@@ -240,6 +241,7 @@ def checkpoint_engine(
 
     ``config`` must be resolved already. See ``load_model`` and ``check_memory`` for the other arguments.
     """
+    checkpoint = without_mtp(checkpoint)  # only a draft uses the MTP layers, and loads them itself
     model_config = TransformerConfig(**checkpoint.state.model)
     world = world or lone_world(config)
     check_memory(model_config, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
+from tokenmill.models.mtp_weights import match_mtp
 from tokenmill.run_folder.files.working_folder import staging_folder
 from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
@@ -105,7 +106,7 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
         # A name with a dot is the staging folder of a merge.
         if existing.startswith(_PREFIX) and existing not in {name, *held} and "." not in existing:
             tensor_files.remove(job.at("progress", existing))
-    base = open_base(job)
+    base = match_mtp(open_base(job), tuned.state.model)
     adapted = {
         tensor_name.removesuffix("lora_a") + "weight"
         for tensor_name in tuned.names
@@ -138,7 +139,7 @@ def _write_merged(url: str, base: Checkpoint, tuned: Checkpoint) -> None:
             shards.append({"file": name, "sha256": tuned.sha256_of(name), "tensors": {}})
     # Leave out the counters, so that the result cannot be mistaken for a checkpoint to resume from.
     extra = {key: value for key, value in tuned.state.extra.items() if key != "counters"}
-    tensor_files.write_index(url, replace(tuned.state, extra=extra), shards)
+    tensor_files.write_index(url, replace(tuned.state, extra=extra), shards, carried_from=base)
 
 
 def _merge_weight(name: str, base: Checkpoint, tuned: Checkpoint) -> Tensor:

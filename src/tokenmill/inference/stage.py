@@ -25,6 +25,7 @@ from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -220,5 +221,6 @@ def load_stage(checkpoint: Checkpoint, world: World, dtype: torch.dtype, weights
         ConfigError: the model cannot be sharded over these ranks.
         FormatError: the checkpoint is damaged.
     """
+    checkpoint = without_mtp(checkpoint)
     config = TransformerConfig(**checkpoint.state.model)
     return Stage(load_part(config, checkpoint_tensors(checkpoint), world, dtype, weights))

@@ -35,6 +35,7 @@ from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
 from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage.temporary import temporary_folder
@@ -237,7 +238,7 @@ class VllmServer:
 
         After the block, the checkpoint counts as loaded and the weight files are deleted.
         """
-        model_config = TransformerConfig(**source.state.model)
+        model_config = TransformerConfig(**without_mtp(source).state.model)
         check_model(model_config, seq_len=self.seq_len, num_gpus=self._num_gpus, job=self._task.job.name)
         # The checkpoint stacks a matrix of all experts of a layer in one tensor, which the export asks for
         # once per expert. The cache avoids reading it each time.

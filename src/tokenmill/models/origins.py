@@ -296,10 +296,10 @@ def check_ids(model: KnownModel, tokenizer: Vocabulary, *, where: str) -> None:
 def check_import(config: Any, request: EstimateRequest) -> Findings:
     """Reject the import of a model whose family or quantization is not supported.
 
-    The findings warn if the model will be run by transformers, or will lose its image or audio encoders.
+    The findings warn if the model will be run by transformers.
     """
     # Deferred for the same reason as in ``_read_files``.
-    from tokenmill.models.stored import check_supported, find_model, is_multimodal, read_model
+    from tokenmill.models.stored import check_supported, find_model, read_model
 
     origin = request.origins.get("model")
     stored = find_model(origin.files()) if origin else None
@@ -312,12 +312,6 @@ def check_import(config: Any, request: EstimateRequest) -> Findings:
     )
     if transformers_options:
         return Findings(warnings=(TransformersModel(**transformers_options).describe(),))
-    if is_multimodal(stored):
-        warning = (
-            "only the text decoder is read, so an exported model will lack the image or audio encoders; to "
-            "keep them, name the model as 'MODEL#implementation=transformers'"
-        )
-        return Findings(warnings=(warning,))
     return Findings()
 
 

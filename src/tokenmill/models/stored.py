@@ -26,7 +26,7 @@ from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.value_types import check_layout
-from tokenmill.models.huggingface.variants import decoder_config, has_encoders
+from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
@@ -166,11 +166,6 @@ def check_supported(model: StoredModel, implementation: str = "auto") -> None:
     read_any_config(content, model.url, implementation)
     if options := content.get("quantization_config") or decoder.get("quantization_config"):
         check_quantization_method(options, where=model.folder_url)
-
-
-def is_multimodal(model: StoredModel) -> bool:
-    """Return whether a model has image or audio encoders, which tokenmill's own families leave out."""
-    return model.kind == "huggingface" and has_encoders(read_hf_config(model.url))
 
 
 def has_16_bit_weights(model: StoredModel) -> bool:

@@ -135,6 +135,8 @@ class Change(enum.Enum):
     """Examples and tuned models record their columns, and a later stage inherits the prompt settings."""
     CLASSIFICATION_SCORES = _Since(revision=11)
     """Evaluation results include a classification's macro F1 and confusions, and lm-eval's resamples."""
+    CARRIED_TENSORS = _Since(revision=11)
+    """An import carries a model's encoders and MTP blocks, so that they reach its exports."""
 
 
 _CHANGES_BY_OWN_REVISION = (

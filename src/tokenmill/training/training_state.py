@@ -23,6 +23,7 @@ from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import plain
+from tokenmill.models.mtp_weights import match_mtp
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.starts import TrainingStart, record_start
@@ -181,7 +182,7 @@ class TrainingState:
             if previous is not None:
                 self._task.log.warning("starting from scratch: %s", previous.advice(self._task.job))
             return self._record_start(0, "")
-        checkpoint = tensor_files.open_pieces(input_files)
+        checkpoint = self._open_input(input_files)
         if previous is not None:
             self._task.log.warning("starting from the input checkpoint: %s", previous.advice(self._task.job))
         tensors = self._learner.checkpoint_tensors()
@@ -189,6 +190,7 @@ class TrainingState:
             return self._record_start(self._branch(checkpoint, tensors), checkpoint.url)
         check_places(checkpoint)  # rejects tensors that are not part of a language model
         load_weights(checkpoint, tensors)
+        self.checkpointer.carried_from = checkpoint
         self._learner.optimizer.refresh()
         load_masters(checkpoint, tensors)  # restores the bits that the model's dtype has rounded away
         self._task.log.info("starting from the weights of %s", checkpoint.url)
@@ -203,9 +205,15 @@ class TrainingState:
 
     def _keep_initial(self, pieces: Sequence[Piece]) -> None:
         """Save the initial weights: the input ``checkpoint``'s if given, otherwise the model's own."""
-        if pieces:
-            load_weights(tensor_files.open_pieces(pieces), self._learner.checkpoint_tensors())
-        write_initial(self._task, self._learner, self.identity)
+        source = self._open_input(pieces) if pieces else None
+        if source is not None:
+            load_weights(source, self._learner.checkpoint_tensors())
+        write_initial(self._task, self._learner, self.identity, source)
+
+    def _open_input(self, pieces: Sequence[Piece]) -> Checkpoint:
+        """Open the input ``checkpoint``, whose MTP layers are parameters only if this run trains them."""
+        opened = tensor_files.open_pieces(pieces)
+        return opened if self._config.start == "state" else match_mtp(opened, self.identity.model)
 
     def _record_start(self, step: int, url: str) -> int:
         """Record the step, checkpoint URL and data order with which this job starts, and return the step."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import State
+from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
@@ -25,18 +25,21 @@ _EMA_PREFIX = f"optimizer.{EMA_KIND}."
 """Start of the names under which a checkpoint stores the moving averages."""
 
 
-def write_initial(task: Task, learner: Learner, identity: RunIdentity) -> None:
+def write_initial(task: Task, learner: Learner, identity: RunIdentity, source: Checkpoint | None) -> None:
     """Write the weights of step 0, which become the output ``initial`` when training ends.
 
     Args:
         task: this rank's task. All ranks must call this function.
         learner: this rank's learner, before the first step.
         identity: the model, options and tokenizer of the run.
+        source: the checkpoint that the run starts from, if any.
     """
     with task.doing("result", "the output of the initial weights"):
         weights = [item for item in learner.checkpoint_tensors() if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, INITIAL_OUTPUT)
-        _write(folder, weights, identity.build_state(0, 0, {}), identity, learner.model.layout.everyone)
+        _write(
+            folder, weights, identity.build_state(0, 0, {}), identity, learner.model.layout.everyone, source
+        )
 
 
 def publish_ema(task: Task, learner: Learner, identity: RunIdentity, last_url: str) -> None:
@@ -58,13 +61,8 @@ def publish_ema(task: Task, learner: Learner, identity: RunIdentity, last_url: s
             local_tensors = [item for item in local_tensors if item.name.startswith("model.")]
         folder = storage.join(task.progress_url, EMA_OUTPUT)
         everyone = learner.model.layout.everyone
-        _write(
-            folder,
-            _select_averaged(local_tensors),
-            tensor_files.open_folder(last_url).state,
-            identity,
-            everyone,
-        )
+        last = tensor_files.open_folder(last_url)
+        _write(folder, _select_averaged(local_tensors), last.state, identity, everyone, last)
         if everyone.rank == 0:
             adopt_checkpoint(task, folder, EMA_OUTPUT)
 
@@ -86,7 +84,12 @@ def _select_averaged(local_tensors: Sequence[LocalTensor]) -> list[LocalTensor]:
 
 
 def _write(
-    folder: str, weights: Sequence[LocalTensor], state: State, identity: RunIdentity, everyone: Group
+    folder: str,
+    weights: Sequence[LocalTensor],
+    state: State,
+    identity: RunIdentity,
+    everyone: Group,
+    carried_from: Checkpoint | None,
 ) -> None:
     """Write a weights-only checkpoint: each rank writes its shard, and then rank 0 the index."""
     if everyone.rank == 0:
@@ -98,4 +101,4 @@ def _write(
         # The key "counters" marks a checkpoint that a run can resume from, so it is left out.
         extra = {key: value for key, value in state.extra.items() if key != "counters"}
         shards += write_tokenizer_files(folder, identity.tokenizer_files)
-        tensor_files.write_index(folder, replace(state, extra=extra), shards)
+        tensor_files.write_index(folder, replace(state, extra=extra), shards, carried_from=carried_from)

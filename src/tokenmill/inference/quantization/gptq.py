@@ -32,6 +32,7 @@ from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.gptq import gptq, nearest
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.huggingface.quantise import check_packable
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.origins import check_model_inputs, config_at, naming_job
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -111,7 +112,7 @@ def run(config: GptqConfig, task: Task) -> None:
         TaskStopped: a stop was requested. Finished blocks are saved.
     """
     world = lone_world(task_engine(replace(config.engine, dtype="float32"), task))
-    source = tensor_files.open_pieces(task.inputs("checkpoint"))
+    source = without_mtp(tensor_files.open_pieces(task.inputs("checkpoint")))
     with torch.device("meta"):
         model = Transformer(TransformerConfig(**source.state.model))
     config = _fit_to_model(config, model)
@@ -309,7 +310,9 @@ class _Quantiser:
             key: value for key, value in source.state.extra.items() if key not in (MULTIMODAL_KEY, ORIGIN_KEY)
         }
         extra["gptq"] = {"bits": config.bits, "group_size": config.group_size}
-        tensor_files.write_index(self._folder, replace(source.state, extra=extra), shards)
+        tensor_files.write_index(
+            self._folder, replace(source.state, extra=extra), shards, carried_from=source
+        )
         saved = tensor_files.open_folder(self._folder)
         for name, url in saved.files.items():
             self._task.adopt(url, f"checkpoint/{name}", sha256=saved.sha256_of(name))

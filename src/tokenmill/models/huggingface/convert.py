@@ -14,7 +14,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import safetensors
@@ -23,11 +23,15 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
+from tokenmill.checkpoint.index import State
 from tokenmill.errors import FormatError
+from tokenmill.models.carried import Carried
 from tokenmill.models.huggingface import tensor_names
+from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
-from tokenmill.models.huggingface.families import read_config, tensor_table, write_config
+from tokenmill.models.huggingface.families import family_of, read_config, tensor_table, write_config
 from tokenmill.models.huggingface.family_table import FAMILIES
+from tokenmill.models.huggingface.mtp_layouts import export_table, find_depths
 from tokenmill.models.huggingface.quantise import QuantisedFormat, check_packable, is_packed
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.variants import (
@@ -36,16 +40,25 @@ from tokenmill.models.huggingface.variants import (
     TextModelWeights,
     UnstackedExperts,
     as_transformers,
+    find_encoder,
     has_encoders,
     has_text_part,
     is_state_spaces,
+    text_only_name,
 )
-from tokenmill.models.huggingface.weight_files import INDEX_NAME, ONE_FILE, WeightFiles, WeightSource
+from tokenmill.models.huggingface.weight_files import (
+    INDEX_NAME,
+    ONE_FILE,
+    RenamedWeights,
+    WeightFiles,
+    WeightSource,
+)
 from tokenmill.models.parameters import check_finite, exact_names
 from tokenmill.models.stored import needs_transformers, read_any_config, read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.published_files import ExportedTensors, code_files, read_tensors
+from tokenmill.models.whole.tensors import list_paths
 
 __all__ = [
     "CONFIG_NAME",
@@ -67,6 +80,8 @@ MULTIMODAL_KEY = "is_multimodal"
 """Key in a checkpoint's ``extra`` that marks it as the unchanged text decoder of a multimodal model."""
 _SCORE = "score.weight"
 """Name of the output layer that a ``…ForSequenceClassification`` model has instead of ``lm_head``."""
+_EMBEDDING = "embed_tokens.weight"
+"""Name of the token embedding within the decoder of a multimodal model."""
 _INV_FREQ = "rotary_emb.inv_freq"
 """Suffix of the RoPE frequencies in old files. They are ignored, since the config determines them."""
 _Maker = Callable[[], Mapping[str, Tensor]]
@@ -89,7 +104,8 @@ class HfModel:
     """A model in a Hugging Face folder on a local disk, in an object store or on the Hub.
 
     ``implementation`` chooses the code that runs the model: ``tokenmill``, ``transformers``, or ``auto``,
-    which uses transformers if tokenmill has no family for the model.
+    which uses transformers if tokenmill has no family for the model. ``is_carrying`` says that the caller
+    keeps the encoders and the MTP blocks (see ``find_carried``), so that no warning calls them left out.
 
     Raises:
         InputError: a file is missing.
@@ -103,10 +119,12 @@ class HfModel:
         is_multimodal: whether the model is the text decoder of a multimodal model in the folder.
     """
 
-    def __init__(self, folder_url: str, implementation: str = "auto") -> None:
+    def __init__(self, folder_url: str, implementation: str = "auto", *, is_carrying: bool = False) -> None:
         self.folder_url = folder_url
+        self.is_carrying = is_carrying
         where = storage.join(folder_url, CONFIG_NAME)
         content = read_hf_config(where)
+        self._content = content
         if needs_transformers(content, where, implementation):
             self._open_with_transformers(content, where)
         else:
@@ -117,13 +135,41 @@ class HfModel:
         """The folder's weight files."""
         return WeightFiles(self.folder_url)
 
+    def find_carried(self) -> tuple[Carried, list[str]]:
+        """Return the record and the stored names of the tensors that an import carries."""
+        depths = self._mtp_depths
+        names = [name for name in self.files.names if name in depths]
+        carried = Carried(num_mtp_layers=len(set(depths.values())), config=self._content)
+        if not self.is_multimodal:
+            return carried, names
+        encoder_names = [name for name in self.files.names if find_encoder(name)]
+        embedding = next(
+            (name for name in self.files.names if text_only_name(name) == f"model.{_EMBEDDING}"),
+            f"model.{_EMBEDDING}",
+        )
+        encoders = tuple(sorted({find_encoder(name) for name in encoder_names}, reverse=True))
+        carried = replace(carried, encoders=encoders, decoder_prefix=embedding.removesuffix(_EMBEDDING))
+        return carried, [*encoder_names, *names]
+
+    def _without_mtp(self, loaded_names: Iterable[str] = ()) -> WeightSource:
+        """Find the MTP blocks, and return the other tensors of the weight files.
+
+        If ``loaded_names``, the tensors of the model's class, include MTP blocks, they are ordinary weights.
+        """
+        are_loaded = find_depths(loaded_names, self._content)
+        self._mtp_depths = {} if are_loaded else find_depths(self.files.names, self._content)
+        kept_names = {name: name for name in self.files.names if name not in self._mtp_depths}
+        return RenamedWeights(self.files, kept_names)
+
     def _open_with_transformers(self, content: Mapping[str, Any], where: str) -> None:
         """Open a model that the transformers library runs."""
         self.config, self.seq_len = read_any_config(content, where, "transformers")
         self.has_score = False
         # Adapters and exports of such a model use the published tensor names in any case.
         self.is_multimodal = False
-        self._weights: WeightSource = self.files
+        self._weights = self._without_mtp(
+            path for paths in list_paths(self.config).values() for path in paths
+        )
         text_config = content.get("text_config") or {}
         if options := content.get("quantization_config") or text_config.get("quantization_config"):
             self._weights = DequantisedWeights(self._weights, options, where=self.folder_url)
@@ -135,19 +181,16 @@ class HfModel:
         model.
         """
         folder_url = self.folder_url
-        weights: WeightSource
-        self._left_out: list[str] = []
         self.is_multimodal = has_encoders(content)
         if is_state_spaces(content):
             content = as_transformers(content, where=where)
-            weights = StateSpacesWeights(self.files)
+            weights: WeightSource = StateSpacesWeights(self._without_mtp())
         elif has_text_part(content):
-            text_model = TextModelWeights(self.files, content)
+            text_model = TextModelWeights(self._without_mtp(), content)
             content = text_model.content
             weights = text_model
-            self._left_out = text_model.left_out
         else:
-            weights = self.files
+            weights = self._without_mtp()
         self.config, self.seq_len = read_config(content, where=where)
         self._is_quantized = bool(content.get("quantization_config"))
         if options := content.get("quantization_config"):
@@ -160,21 +203,19 @@ class HfModel:
         weights = BaseModelWeights(weights, embedding=f"{embedding_module}.weight")
         self._weights = weights
         self._head = next(f"{module}.weight" for module, name in family.ends.items() if name == "head")
-        self._names = self._find_used_names(content)
+        self._names = self._find_used_names()
         self.has_score = _SCORE in self._names
 
-    def _find_used_names(self, content: Mapping[str, Any]) -> set[str]:
-        """Return the names of the stored tensors, without those that the model is known not to use.
+    def _find_used_names(self) -> set[str]:
+        """Return the names of the decoder's stored tensors, without those that it is known not to use.
 
-        Unused tensors include the multi-token prediction blocks, which follow the regular blocks, and the key
-        and value tensors of blocks that share the KV cache of an earlier block.
+        Unused tensors include the key and value tensors of blocks that share the KV cache of an earlier
+        block.
         """
         num_layers = self.config.num_layers
-        mtp_layers = range(num_layers, num_layers + int(content.get("num_nextn_predict_layers") or 0))
         shared_kv_layers = range(num_layers - self.config.num_shared_kv_layers, num_layers)
-        unused_prefixes = (
-            *(f"model.layers.{layer}." for layer in mtp_layers),
-            *(f"model.layers.{layer}.self_attn.{kind}_" for layer in shared_kv_layers for kind in "kv"),
+        unused_prefixes = tuple(
+            f"model.layers.{layer}.self_attn.{kind}_" for layer in shared_kv_layers for kind in "kv"
         )
         names = {
             name
@@ -225,10 +266,17 @@ class HfModel:
         yield from _list_views(table, shapes, self._weights.read, self.files.locate, where=self.folder_url)
 
     def warn_of_left_out(self) -> None:
-        """Log a warning that lists the parts of a multimodal model that are not loaded."""
-        if self.config.transformers is None and self._left_out:
+        """Log a warning that lists the parts of the files that are neither loaded nor carried."""
+        carried, _ = self.find_carried()
+        if self.is_multimodal and not self.is_carrying:
+            parts = list(carried.parts)
+        elif self.is_multimodal or self.config.transformers is not None:
+            parts = []
+        else:  # a decoder that was saved alone has no config for any encoders in its files
+            parts = sorted({find_encoder(name) for name in self.files.names} - {""}, reverse=True)
+        if parts:
             _log.warning(
-                "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(self._left_out)
+                "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(parts)
             )
 
     def _check_score(self) -> None:
@@ -259,6 +307,13 @@ class HfModel:
                 "or remove that tensor",
             )
         self._names.remove(head)
+
+
+def is_multimodal_decoder(state: State) -> bool:
+    """Return whether a checkpoint is the decoder of a multimodal model, whose names its adapters must use."""
+    if state.model.get("transformers"):  # such a model has the published names in any case
+        return False
+    return bool(state.extra.get(MULTIMODAL_KEY) or Carried.from_state(state).encoders)
 
 
 def assemble_parameters(
@@ -306,13 +361,15 @@ def _list_views(
     for stored_name, parts in table.items():
         tensor_location = f"{where}, {stored_name}"
         stored = check_finite(read(stored_name), where=tensor_location)
-        for part, piece in zip(parts, _split(stored, parts, shapes, where=tensor_location), strict=True):
+        for part, piece in zip(
+            parts, split_tensor(stored, parts, shapes, where=tensor_location), strict=True
+        ):
             pending_views.setdefault(part.name, []).append(StoredView(piece, part.expert, locate(piece)))
             if part.expert is None or len(pending_views[part.name]) == shapes[part.name][0]:
                 yield part.name, pending_views.pop(part.name)
 
 
-def _split(
+def split_tensor(
     value: Tensor, parts: tuple[TensorPart, ...], shapes: Mapping[str, tuple[int, ...]], *, where: str
 ) -> tuple[Tensor, ...]:
     """Split a stored tensor into tokenmill parameters."""
@@ -386,6 +443,7 @@ def hf_files(
     dtype: torch.dtype,
     file_bytes: int = 5_000_000_000,
     packing: QuantisedFormat | None = None,
+    carried: CarriedExport | None = None,
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the files of a model's Hugging Face folder, with the index and the config last.
 
@@ -397,6 +455,7 @@ def hf_files(
         file_bytes: the maximum size of the tensors in one file, before quantisation.
         packing: the format to which the weights of linear layers are quantised. None stores them in
             ``dtype``.
+        carried: the published tensors that the model's checkpoint carries, if they are to be exported.
 
     Yields:
         The name and the content of each file.
@@ -417,7 +476,14 @@ def hf_files(
         check_packable(config)
         content["quantization_config"] = dict(packing.options)
     yield from code_files(config).items()
-    groups = _file_groups(_list_tensor_sets(config, read, dtype, packing), dtype.itemsize, file_bytes)
+    tensor_sets = list(_list_tensor_sets(config, read, dtype, packing, carried.rename if carried else str))
+    if carried is not None:
+        content = carried.describe(content)
+        tensor_sets += [
+            (num_values, functools.partial(carried.convert, name, read, dtype))
+            for name, num_values in carried.list_tensors()
+        ]
+    groups = _file_groups(tensor_sets, dtype.itemsize, file_bytes)
     weight_map: dict[str, str] = {}
     total_bytes = 0
     for number, makers in enumerate(groups, start=1):
@@ -443,7 +509,7 @@ def fold_mup_factors(config: TransformerConfig, read: Callable[[str], Tensor]) -
         )
     scaled_query = "query" if config.qk_norm == "none" else "query_norm"  # a norm would cancel the factor
     factors = {
-        r"^norm\.(weight|bias)$": 1 / config.width_factor,
+        r"^(mtp\.\d+\.)?norm\.(weight|bias)$": 1 / config.width_factor,
         r"\.router\.weight$": 1 / config.width_factor,
         rf"\.attention\.{scaled_query}\.(weight|bias)$": config.mup_score_factor,
     }
@@ -460,10 +526,12 @@ def _list_tensor_sets(
     read: Callable[[str], Tensor],
     dtype: torch.dtype,
     packing: QuantisedFormat | None,
+    rename: Callable[[str], str],
 ) -> Iterator[tuple[int, _Maker]]:
     """Yield each set of tensors that must go into the same file, without computing the tensors yet.
 
-    An item is the number of values in the set, and a function that computes its tensors.
+    An item is the number of values in the set, and a function that computes its tensors. ``rename`` gives a
+    tensor's exported name, from its name in the model's family.
     """
     float32_names = exact_names_of(config)
     if config.transformers is not None:
@@ -483,8 +551,15 @@ def _list_tensor_sets(
         return {name: value.to(torch.float32 if needs_float32 else dtype).contiguous()}
 
     shapes = shapes_of(config)
+
+    def make_mtp(name: str, parts: tuple[TensorPart, ...]) -> Mapping[str, Tensor]:
+        # An MTP block may repeat the embedding, and safetensors refuses tensors that share their memory.
+        return {name: value.clone() for name, value in make(name, parts).items()}
+
     for name, parts in tensor_table(config).items():
-        yield _num_values(parts, shapes), functools.partial(make, name, parts)
+        yield _num_values(parts, shapes), functools.partial(make, rename(name), parts)
+    for name, parts in export_table(config, FAMILIES[family_of(config)]).items():
+        yield _num_values(parts, shapes), functools.partial(make_mtp, rename(name), parts)
 
 
 def _file_groups(tensor_sets: Iterable[tuple[int, _Maker]], itemsize: int, limit: int) -> list[list[_Maker]]:

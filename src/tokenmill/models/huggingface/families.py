@@ -36,6 +36,7 @@ from tokenmill.models.huggingface.family_options import (
 )
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.layer_sizes import read_layer_sizes, write_layer_sizes
+from tokenmill.models.huggingface.mtp_layouts import choose_layout
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.value_types import check_types, reading_values
 from tokenmill.models.layers.mamba import MambaConfig
@@ -216,7 +217,10 @@ def write_config(config: TransformerConfig, *, seq_len: int, dtype: str) -> dict
             got=f"{config.mamba.num_heads} times {config.mamba.head_dim}",
             fix="train it with other values of mamba.num_heads or mamba.head_dim",
         )
-    content = _write(config, family_of(config), seq_len=seq_len, dtype=dtype)
+    family_name = family_of(config)
+    content = _write(config, family_name, seq_len=seq_len, dtype=dtype)
+    if config.num_mtp_layers:
+        content[choose_layout(config, FAMILIES[family_name]).count_key] = config.num_mtp_layers
     # In tokenmill, 0 means the default attention scale, but Granite would multiply the scores by 0.
     if content.get("attention_multiplier") == 0:
         content["attention_multiplier"] = config.head_dim**-0.5
@@ -334,6 +338,7 @@ def without_training(config: TransformerConfig) -> TransformerConfig:
     config = replace(
         config, mup_base_hidden_size=0, mup_base_head_dim=0, init="gpt2", init_std=None, model_type=""
     )
+    config = replace(config, num_mtp_layers=0)  # the MTP layers do not decide a model's family
     if config.experts is not None:
         experts = replace(config.experts, balance_loss=0.0, z_loss=0.0)
         if config.latent is not None or experts.score == "sigmoid":  # only such families store the bias

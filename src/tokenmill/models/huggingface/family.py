@@ -191,6 +191,8 @@ class Family:
     """Whether blocks differ in size (see ``layer_sizes``) and the embedding is scaled by √hidden_size."""
     has_root_factors: bool = False
     """Whether the embedding is scaled by √hidden_size, and the scores by 1 / √query_pre_attn_scalar."""
+    has_mtp_copies: bool = False
+    """Whether each MTP block holds copies of the embedding and of the output layer."""
     experts: ExpertNames | None = None
 
     @property

@@ -68,6 +68,7 @@ DEEPSEEK_V3 = Family(
     neutral={**_NEUTRAL, "attention_bias": False, "rope_interleave": True},
     rotates_neighbours=True,
     has_latent=True,
+    has_mtp_copies=True,
     experts=_EXPERTS,
 )
 GLM4_MOE = Family(
@@ -79,6 +80,7 @@ GLM4_MOE = Family(
     written={"num_nextn_predict_layers": 0},
     qk_norm_switch="use_qk_norm",
     rotates_part=True,
+    has_mtp_copies=True,
     experts=_EXPERTS,
 )
 GLM4_MOE_LITE = replace(

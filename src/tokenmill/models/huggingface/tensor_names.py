@@ -70,7 +70,7 @@ def tensor_table(config: TransformerConfig, family: Family) -> dict[str, tuple[T
         hf_name: tuple(TensorPart(name=name) for name in names) for hf_name, names in _MAMBA.items()
     }
     for layer in range(config.num_layers):
-        block = mamba_tensors.items() if is_mamba else _block(config, family, layer)
+        block = mamba_tensors.items() if is_mamba else block_table(config, family, layer)
         for hf_name, parts in block:
             table[f"{family.blocks}.{layer}.{hf_name}"] = tuple(
                 replace(part, name=f"layers.{layer}.{part.name}") for part in parts
@@ -78,7 +78,7 @@ def tensor_table(config: TransformerConfig, family: Family) -> dict[str, tuple[T
     return table
 
 
-def _block(
+def block_table(
     config: TransformerConfig, family: Family, layer: int
 ) -> Iterator[tuple[str, tuple[TensorPart, ...]]]:
     """Yield the HF name and the parts of each tensor of a block, for any family except Mamba-2."""

@@ -59,14 +59,14 @@ _VL_DEFAULTS: Mapping[str, Mapping[str, Any]] = {
     "qwen3_vl": {"rope_theta": 500_000.0, "head_dim": 128},
 }
 """The config defaults in which Qwen's multimodal models differ from the family of their decoder."""
-_LEFT_OUT = {
+_ENCODERS = {
     "the vision encoder": re.compile(
         r"(model\.)?(vision_tower|multi_modal_projector|visual|embed_vision|vision_embedder)\."
     ),
     "the audio encoder": re.compile(r"(model\.)?(audio_tower|embed_audio)\."),
-    "the multi-token prediction (MTP) blocks": re.compile(r"(model\.)?mtp\."),
 }
-"""The parts of a multimodal model that are not loaded, each with the prefix of its tensor names."""
+"""The encoders of a multimodal model, each with the prefix of its tensor names."""
+_MTP_MODULE = re.compile(r"(model\.)?mtp\.")
 _STACK = re.compile(r"(.+\.experts)\.(gate_up|down)_proj")
 """Matches the name of a tensor that stacks one kind of matrix of all experts of a block."""
 _DECODER = re.compile(r"^model\.language_model\.(?=model\.)|^(model\.)?language_model\.")
@@ -204,7 +204,12 @@ def decoder_config(content: Mapping[str, Any], *, where: str) -> Mapping[str, An
 
 def is_left_out(name: str) -> bool:
     """Return whether a tensor of a multimodal model is outside the text decoder, and is not loaded."""
-    return any(prefix.match(name) for prefix in _LEFT_OUT.values())
+    return bool(find_encoder(name) or _MTP_MODULE.match(name))
+
+
+def find_encoder(name: str) -> str:
+    """Return the encoder that a tensor belongs to, such as "the vision encoder", or "" for other tensors."""
+    return next((encoder for encoder, prefix in _ENCODERS.items() if prefix.match(name)), "")
 
 
 def text_only_name(name: str) -> str:
@@ -227,12 +232,10 @@ class TextModelWeights:
     Attributes:
         names: the tensor names, as in a text-only model.
         content: the decoder's config, as in the ``config.json`` of a text-only model.
-        left_out: descriptions of the other parts in the files, such as "the vision encoder".
     """
 
     def __init__(self, weights: "WeightSource", content: Mapping[str, Any]) -> None:
         self._weights = weights
-        self.left_out = [part for part, prefix in _LEFT_OUT.items() if any(map(prefix.match, weights.names))]
         self._stored = {text_only_name(name): name for name in weights.names if not is_left_out(name)}
         self.names = list(self._stored)
         self.content = _text_part(content)

@@ -51,6 +51,19 @@ class WeightSource(Protocol):
         """Return the tensor ``name``, as it is stored."""
 
 
+class RenamedWeights:
+    """A view of some tensors of ``weights``. ``stored_names`` maps each new name to the stored one."""
+
+    def __init__(self, weights: WeightSource, stored_names: Mapping[str, str]) -> None:
+        self._weights = weights
+        self._stored_names = stored_names
+        self.names = list(stored_names)
+
+    def read(self, name: str) -> Tensor:
+        """Return a tensor by its name in the view."""
+        return self._weights.read(self._stored_names[name])
+
+
 class WeightFiles:
     """The tensors in the weight files of a Hugging Face folder, listed in ``names``.
 

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from tokenmill.base.internals import require_internal
 from tokenmill.errors import FormatError
+from tokenmill.models.huggingface.mtp_layouts import COUNT_KEYS, find_depths, text_part_of, without_mtp_count
 from tokenmill.models.huggingface.weight_files import WeightSource
 from tokenmill.models.parameters import check_finite
 from tokenmill.models.transformer_config import TransformerConfig
@@ -225,13 +226,19 @@ class ExportedTensors:
 
 
 def describe_export(config: TransformerConfig, dtype: str) -> dict[str, Any]:
-    """Return the content of the ``config.json`` of an export."""
+    """Return the content of the ``config.json`` of an export without carried tensors."""
     assert config.transformers is not None
     content = change_config(config.transformers, config)
+    paths = [path for tensor_paths in list_paths(config).values() for path in tensor_paths]
+    if not find_depths(paths, content):  # few classes have the MTP blocks that their config declares
+        content = without_mtp_count(content)
     for part in (content, *(nested for nested in content.values() if isinstance(nested, dict))):
         part.update({key: dtype for key in ("dtype", "torch_dtype") if key in part})
         part.pop("quantization_config", None)
-    _, model_class = find_classes(content, config.transformers.code)
+    config_class, model_class = find_classes(content, config.transformers.code)
+    # A class may assume an MTP block if the config is silent.
+    if getattr(config_class, "num_mtp_layers", 0) and not text_part_of(content).keys() & set(COUNT_KEYS):
+        content["num_nextn_predict_layers"] = 0
     return content | {"architectures": [model_class.__name__], "dtype": dtype}
 
 

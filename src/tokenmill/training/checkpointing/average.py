@@ -12,7 +12,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenmill.checkpoint.index import CONTEXT_KEY, INDEX_NAME, LAYER_CODE_KEY, MERGE_KEY, TUNING_KEY, State
+from tokenmill.checkpoint.index import (
+    CARRIED_KEY,
+    CARRIED_PREFIX,
+    CONTEXT_KEY,
+    INDEX_NAME,
+    LAYER_CODE_KEY,
+    MERGE_KEY,
+    TUNING_KEY,
+    State,
+)
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import added, check_range, unknown
 from tokenmill.errors import ConfigError, InputError
@@ -158,10 +167,19 @@ def run(config: AverageConfig, task: Task) -> None:
         ConfigError: the number of weights is wrong, or the input ``tokenizer`` is of another model.
         FormatError: a checkpoint is damaged.
     """
-    from tokenmill.training.checkpointing.importing import publish_weights  # torch takes seconds to import
+    # Deferred, because torch takes seconds to import.
+    from tokenmill.models.mtp_weights import without_mtp
+    from tokenmill.training.checkpointing.importing import publish_weights
 
     # Open the checkpoints, and compute the share of each in the mean.
     sources_by_input = {name: _open_latest(task, name, config.last) for name in config.inputs}
+    depths = {
+        source.state.model.get("num_mtp_layers", 0)
+        for opened in sources_by_input.values()
+        for source in opened
+    }
+    if len(depths) > 1:  # MTP layers are averaged only if all models have the same ones as parameters
+        sources_by_input = {name: list(map(without_mtp, opened)) for name, opened in sources_by_input.items()}
     sources = [source for name in config.inputs for source in sources_by_input[name]]
     steps = [source.state.step for source in sources]
     counts = [len(sources_by_input[name]) for name in config.inputs]
@@ -181,6 +199,13 @@ def run(config: AverageConfig, task: Task) -> None:
     for source in sources:
         source.verify()
 
+    # Carried tensors are not averaged. Take those of the main checkpoint, or of the first that has any.
+    carrier = next((source for source in (main, *sources) if CARRIED_KEY in source.state.extra), main)
+    if not all(_is_carried_by(carrier, source) for source in sources):
+        warning = f"The models differ in their encoders or MTP blocks. The merge has those of {carrier.url}."
+        task.log.warning("%s", warning)
+        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
+
     # Build the metadata of the merged checkpoint.
     steps_and_shares = [{"step": step, "share": share} for step, share in zip(steps, shares, strict=True)]
     has_history = bool(config.config_from) or has_change(task, Change.MERGE_HISTORY)
@@ -193,7 +218,9 @@ def run(config: AverageConfig, task: Task) -> None:
         (name, _mean(name, sources, shares) if main.dtype(name).is_floating_point else main.read(name))
         for name in _list_shapes(main)
     )
-    publish_weights(task, means, replace(main.state, extra=extra), shard_bytes=config.shard_bytes)
+    publish_weights(
+        task, means, replace(main.state, extra=extra), shard_bytes=config.shard_bytes, carried_from=carrier
+    )
 
     input_names = [name for name in config.inputs for _ in sources_by_input[name]]
     rows = [list(row) for row in zip(input_names, steps, shares, strict=True)]
@@ -252,6 +279,23 @@ def _describe(source: "Checkpoint") -> KnownModel:
 
 def _list_shapes(source: "Checkpoint") -> dict[str, tuple[int, ...]]:
     return {name: source.shape(name) for name in source.names if name.startswith("model.")}
+
+
+def _is_carried_by(carrier: "Checkpoint", source: "Checkpoint") -> bool:
+    """Return whether ``carrier`` has all carried tensors of ``source``, with the same values."""
+    import torch
+
+    names = [name for name in source.names if name.startswith(CARRIED_PREFIX)]
+    if source is carrier or not set(names) <= set(carrier.names):
+        return source is carrier
+    for name in names:
+        # Compare the bytes, since torch cannot compare every dtype.
+        first, second = (opened.read(name).reshape(-1).view(torch.uint8) for opened in (carrier, source))
+        carrier.limit_mapped_memory()
+        source.limit_mapped_memory()
+        if not torch.equal(first, second):
+            return False
+    return True
 
 
 def _copy_tokenizer(task: Task, main: "Checkpoint") -> None:

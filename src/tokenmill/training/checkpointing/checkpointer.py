@@ -27,6 +27,7 @@ import torch
 from tokenmill import __version__, storage
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import (
+    CARRIED_KEY,
     CONTEXT_KEY,
     NUM_KEPT_CHECKPOINTS,
     TUNING_KEY,
@@ -180,6 +181,8 @@ class Checkpointer:
     Attributes:
         on_saved: called on rank 0 with the step of each completed checkpoint, possibly by the writer thread.
         metrics: records of all logged steps, oldest first. Only rank 0 has them.
+        carried_from: the checkpoint whose carried tensors each save copies. It is the one that was last
+            loaded or saved, and a run that starts from a model's weights sets it to that model.
     """
 
     def __init__(
@@ -198,6 +201,7 @@ class Checkpointer:
         self._policy = policy or SavePolicy()
         self._background = BackgroundWriter()
         self.metrics: list[dict[str, Any]] = []
+        self.carried_from: Checkpoint | None = None
         self.on_saved: Callable[[int], None] = lambda step: None
         self._recovery = Recovery(url, everyone, log, task)
         self._stale_metrics: dict[int, str] = {}
@@ -329,6 +333,7 @@ class Checkpointer:
         self._check_identity(opened, with_config=False)
         self._recovery.verify_foreign(opened)
         self._recovery.load(opened, lambda: load(opened, held, is_exact=True))
+        self._carry(opened)
         if self._everyone.rank == 0:
             self._log.info("starting after step %d of another run, from %s", opened.state.step, opened.url)
         return opened.state
@@ -345,12 +350,18 @@ class Checkpointer:
             return None
         self._check_identity(opened)
         self._recovery.load(opened, lambda: load(opened, held))
+        self._carry(opened)
         self._last_step = opened.state.step
         if self._everyone.rank == 0:
             self.metrics = read_metrics(self._url, last_step=opened.state.step)
             self._log.info("resuming after step %d, from %s", opened.state.step, opened.url)
         self._recovery.settle(opened.state.step)
         return opened.state
+
+    def _carry(self, opened: Checkpoint) -> None:
+        """Take the carried tensors of later saves from a checkpoint that has been loaded."""
+        # Keep no checkpoint open without need, since the index of a large run takes much memory.
+        self.carried_from = opened if CARRIED_KEY in opened.state.extra else None
 
     def _begin_save(self, step: int) -> int:
         """Agree on a random token for this save, which invalidates the markers of earlier attempts."""
@@ -410,7 +421,9 @@ class Checkpointer:
             shards = markers.collect(timeout_seconds=self._policy.timeout_seconds)
             self._write_metrics(state.step, metrics)
             shards += write_tokenizer_files(folder, self._identity.tokenizer_files)
-            tensor_files.write_index(folder, state, shards)
+            tensor_files.write_index(folder, state, shards, carried_from=self.carried_from)
+            if self.carried_from is not None and CARRIED_KEY in self.carried_from.state.extra:
+                self.carried_from = tensor_files.open_folder(folder)  # the earlier one may be pruned
             record_newest(self._url, state.step)  # this also makes the name of the step's folder durable
             for step in self._abandoned:
                 if step != state.step:

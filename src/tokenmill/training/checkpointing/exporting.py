@@ -18,12 +18,15 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import CONTEXT_KEY, TUNING_KEY
+from tokenmill.checkpoint.index import CARRIED_PREFIX, CONTEXT_KEY, TUNING_KEY
 from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.config.values import plain
 from tokenmill.errors import IdentityError
+from tokenmill.models.carried import Carried, list_optional_parts
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
     HfModel,
@@ -35,6 +38,7 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.huggingface.families import tensor_table, write_config
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
+from tokenmill.models.mtp_weights import with_mtp, without_mtp
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
@@ -134,7 +138,9 @@ def export_model(
         IdentityError: the model was trained with another tokenizer.
         FormatError: the checkpoint is damaged, or no model family supports its options.
     """
-    opened = _with_context(config, opened)
+    stored_encoders = Carried.from_state(opened.state).encoders
+    left_out = _describe_left_out(config, opened, option)
+    opened = _with_context(config, _select_parts(config, opened))
     sizes = TransformerConfig(**opened.state.model)
     seq_len = opened.state.context_len or _UNKNOWN_SEQ_LEN
     read = _weight_reader(opened, sizes.num_parameters, meter)
@@ -150,12 +156,13 @@ def export_model(
     # Write the files.
     dtype = _choose_lossless_dtype(opened, sizes) if config.dtype == "auto" else config.dtype
     prompt = _choose_prompt(config, opened, tokenizer)
+    carried = CarriedExport(opened)
     if config.format != "folder":
         gguf = GgufExport(opened, tokenizer, storage.join(folder, gguf_name), seq_len)
         exported = _export_gguf(config, gguf, read, dtype, prompt.defaults, _prompt_for_card(config, opened))
     else:
         names = []
-        for name, data in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults):
+        for name, data in _build_folder(config, opened, tokenizer, read, dtype, prompt.defaults, carried):
             storage.write_atomic(storage.join(folder, name), data)
             names.append(name)
         exported = ExportedModel(names=tuple(names), dtype=dtype)
@@ -169,14 +176,46 @@ def export_model(
         exported = _with_rounding(exported, opened, folder, option)
     if config.prompt_defaults == "template":
         exported = replace(exported, prompt_note=describe_defaults(tokenizer, prompt.defaults))
-    multimodal_warnings = list_losses(sizes, tokenizer)
-    return replace(exported, warnings=(*exported.warnings, *prompt.warnings, *multimodal_warnings))
+    left_out += carried.warnings
+    has_encoders = keeps_encoders(sizes) or bool(carried.encoders)
+    if has_encoders or not stored_encoders:  # otherwise ``left_out`` names the encoders
+        left_out += list_losses(tokenizer, has_encoders=has_encoders)
+    return replace(exported, warnings=(*exported.warnings, *prompt.warnings, *left_out))
 
 
 _FLOAT32_NOTE = (
     "The weights are in float32, since rounding to bfloat16 can undo fine-tuning at a low learning rate. "
     "Loading them in 16 bits has the same risk. For half the size: {option}dtype=bfloat16"
 )
+
+
+def _holds_all_parts(config: ModelExportConfig) -> bool:
+    """Return whether an export's format can hold encoders and MTP blocks."""
+    return config.format == "folder" and config.dtype not in ("nf4", "gptq")
+
+
+def _select_parts(config: ModelExportConfig, opened: Checkpoint) -> Checkpoint:
+    """Return a view of a checkpoint with the parts that the export's format can hold."""
+    if _holds_all_parts(config):
+        # MTP layers that were trained here are exported as parameters, and published ones as they are stored.
+        return with_mtp(opened) if Carried.from_state(opened.state).is_mtp_trained else opened
+    decoder = without_mtp(opened)
+    names = {name: name for name in decoder.names if not name.startswith(CARRIED_PREFIX)}
+    return CheckpointView(decoder, Carried().add_to(decoder.state), names)
+
+
+def _describe_left_out(config: ModelExportConfig, opened: Checkpoint, option: str) -> tuple[str, ...]:
+    """Return a warning that names the parts of a model that the export's format cannot hold, if any."""
+    parts = list_optional_parts(opened.state)
+    if _holds_all_parts(config) or not parts:
+        return ()
+    if config.format == "folder":
+        subject = f"An export in {config.dtype}"
+        fix = f"{option}dtype=auto"
+    else:
+        subject = "A GGUF file"
+        fix = f"{option}format=folder"
+    return (f"{subject} leaves out {' and '.join(parts)}. To export the whole model, use {fix}.",)
 
 
 def _with_context(config: ModelExportConfig, opened: Checkpoint) -> Checkpoint:
@@ -222,6 +261,7 @@ def _build_folder(
     read: Callable[[str], Tensor],
     dtype: str,
     defaults: PromptDefaults,
+    carried: CarriedExport,
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the name and the content of each file of a Hugging Face folder."""
     sizes = TransformerConfig(**opened.state.model)
@@ -229,7 +269,13 @@ def _build_folder(
     packing = _choose_packing(dtype, opened, sizes)
     torch_dtype = torch.bfloat16 if packing else getattr(torch, dtype)
     model_files = hf_files(
-        sizes, read, seq_len=seq_len, dtype=torch_dtype, file_bytes=config.file_bytes, packing=packing
+        sizes,
+        read,
+        seq_len=seq_len,
+        dtype=torch_dtype,
+        file_bytes=config.file_bytes,
+        packing=packing,
+        carried=carried,
     )
     # llama.cpp's converter recognizes Phi-4 by its tokenizer's class, which transformers ignores for phi3.
     is_exact = (
@@ -237,8 +283,9 @@ def _build_folder(
         and write_config(sizes, seq_len=seq_len, dtype="float32")["model_type"] != "phi3"
     )
     extra_files = build_tokenizer_files(tokenizer, defaults, is_exact=is_exact)
-    extra_files[CARD_NAME] = _build_folder_card(config, opened, tokenizer)
-    if tokenizer is not None and keeps_encoders(sizes):
+    has_encoders = keeps_encoders(sizes) or bool(carried.encoders)
+    extra_files[CARD_NAME] = _build_folder_card(config, opened, tokenizer, has_encoders=has_encoders)
+    if tokenizer is not None and has_encoders:
         extra_files |= build_processor_files(tokenizer, defaults)
     for name, data in itertools.chain(extra_files.items(), model_files):
         yield name, _with_token_ids(data, tokenizer) if name == CONFIG_NAME else data
@@ -287,7 +334,9 @@ def _with_rounding(exported: ExportedModel, opened: Checkpoint, folder: str, opt
     is_gguf = CONFIG_NAME not in exported.names
     implementation = "transformers" if opened.state.model.get("transformers") else "auto"
     written = (
-        GgufModel(storage.join(folder, exported.names[0])) if is_gguf else HfModel(folder, implementation)
+        GgufModel(storage.join(folder, exported.names[0]))
+        if is_gguf
+        else HfModel(folder, implementation, is_carrying=True)
     )
     read_original = fold_mup_factors(
         TransformerConfig(**opened.state.model), lambda name: opened.read(f"model.{name}")
@@ -388,10 +437,12 @@ def _with_token_ids(config: bytes, tokenizer: Tokenizer | None) -> bytes:
     return (json.dumps({**json.loads(config), **ids}, indent=2) + "\n").encode()
 
 
-def _build_folder_card(config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | None) -> bytes:
+def _build_folder_card(
+    config: ModelExportConfig, opened: Checkpoint, tokenizer: Tokenizer | None, *, has_encoders: bool
+) -> bytes:
     """Return the model card of a Hugging Face folder."""
     summary = describe_size(opened.state, opened.state.context_len or _UNKNOWN_SEQ_LEN)
-    if is_multimodal(tokenizer) and not keeps_encoders(TransformerConfig(**opened.state.model)):
+    if is_multimodal(tokenizer) and not has_encoders:
         summary += " It reads only text: the image or audio encoders of its base model are left out."
     usage = describe_use(is_chat=tokenizer is not None and bool(tokenizer.special.chat_template))
     usage += _prompt_for_card(config, opened)

@@ -5,6 +5,7 @@ The import job (``pretrained.run_import``) calls this module. An import either c
 weights, such as merges, use ``publish_weights`` to write them as a checkpoint.
 """
 
+import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from typing import Any, TypeGuard
@@ -19,6 +20,7 @@ from tokenmill.checkpoint.sources import SourceFiles
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import name_in_transformers
+from tokenmill.models.carried import PUBLISHED_PREFIX
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
@@ -51,7 +53,10 @@ _External = HfModel | GgufModel
 
 def import_input(config: ModelImportConfig, task: Task) -> None:
     """Run the import job: convert the input ``model`` into the outputs ``checkpoint`` and ``tokenizer``."""
-    model, tokenizer = _open_pieces(task.inputs("model"), implementation=config.implementation)
+    is_carrying = has_change(task, Change.CARRIED_TENSORS)
+    model, tokenizer = _open_pieces(
+        task.inputs("model"), None, config.implementation, is_carrying=is_carrying
+    )
     if model.config.transformers is not None:
         task.log.info("%s", model.config.transformers.describe())
     folder = storage.join(task.progress_url, "imported")
@@ -100,7 +105,11 @@ def _is_multimodal(model: _External) -> TypeGuard[HfModel]:
 
 
 def _open_pieces(
-    pieces: Sequence[Piece], given_tokenizer: Tokenizer | None = None, implementation: str = "auto"
+    pieces: Sequence[Piece],
+    given_tokenizer: Tokenizer | None = None,
+    implementation: str = "auto",
+    *,
+    is_carrying: bool = True,
 ) -> tuple[_External, Tokenizer | None]:
     """Open the external model in these files, and load its tokenizer unless one is given."""
     stored = find_model({piece.url: piece.url for piece in pieces})
@@ -113,7 +122,7 @@ def _open_pieces(
         )
     if stored.kind == "huggingface":
         tokenizer = given_tokenizer or load_own_tokenizer(stored)
-        return HfModel(stored.folder_url, implementation), tokenizer
+        return HfModel(stored.folder_url, implementation, is_carrying=is_carrying), tokenizer
     stored.check_single()
     model = GgufModel(stored.url)
     return model, given_tokenizer or load_gguf_tokenizer(model.metadata, stored.files, where=stored.url)
@@ -143,6 +152,11 @@ class _Importer:
         """Write the checkpoint, holding only one file's tensors in memory at a time."""
         state = self.describe(tokenizer)
         weights = self._iter_copied_weights(_Progress(state, meter))
+        model = self._model
+        if isinstance(model, HfModel) and model.is_carrying and not model.has_score:
+            carried, names = model.find_carried()
+            state = carried.add_to(state)
+            weights = itertools.chain(weights, self._iter_copied_carried(model, names))
         shards = _write_shards(
             folder,
             weights,
@@ -197,6 +211,22 @@ class _Importer:
             )
             progress.add(value.numel())
         progress.finish()
+
+    def _iter_copied_carried(self, model: HfModel, names: Sequence[str]) -> Iterator[tuple[str, Tensor]]:
+        """Yield the carried tensors that go into the checkpoint's own files, and locate the others."""
+        sources = self._sources
+        for name in names:
+            value = model.files.read(name)
+            place = model.files.locate(value)
+            if not (place and sources and sources.can_refer_to(model.folder_url)):
+                yield PUBLISHED_PREFIX + name, value
+                continue
+            sources.use(place["file"])
+            self._in_place[PUBLISHED_PREFIX + name] = {
+                "dtype": str(value.dtype).removeprefix("torch."),
+                "shape": list(value.shape),
+                "boxes": [{"offset": [0] * value.ndim, "shape": list(value.shape), **place}],
+            }
 
     def _choose_dtype(self, name: str, value: Tensor) -> str:
         if not value.is_floating_point():
@@ -261,8 +291,9 @@ def publish_weights(
     *,
     shard_bytes: int,
     is_compact: bool = False,
+    carried_from: Checkpoint | None = None,
 ) -> Checkpoint:
-    """Write unsharded tensors as the job's output ``checkpoint``, one file's worth in memory at a time."""
+    """Write unsharded tensors as the job's output ``checkpoint``. See ``write_checkpoint``."""
     progress = _Progress(state, task.progress_meter())
 
     def counted() -> Iterator[tuple[str, Tensor]]:
@@ -272,7 +303,9 @@ def publish_weights(
         progress.finish()
 
     folder = storage.join(task.progress_url, "imported")
-    written = write_checkpoint(folder, counted(), state, shard_bytes, is_compact=is_compact)
+    written = write_checkpoint(
+        folder, counted(), state, shard_bytes, is_compact=is_compact, carried_from=carried_from
+    )
     _adopt(task, written)
     return written
 
@@ -290,11 +323,14 @@ def write_checkpoint(
     shard_bytes: int,
     *,
     is_compact: bool = False,
+    carried_from: Checkpoint | None = None,
 ) -> Checkpoint:
-    """Write unsharded tensors as a checkpoint, holding one file's worth in memory at a time."""
-    tensor_files.write_index(
-        folder, state, _write_shards(folder, weights, shard_bytes, is_compact=is_compact)
-    )
+    """Write unsharded tensors as a checkpoint, holding one file's worth in memory at a time.
+
+    The checkpoint also gets the carried tensors of ``carried_from``.
+    """
+    shards = _write_shards(folder, weights, shard_bytes, is_compact=is_compact)
+    tensor_files.write_index(folder, state, shards, carried_from=carried_from)
     return tensor_files.open_folder(folder)
 
 
@@ -318,8 +354,8 @@ def _write_shards(
     write = write_compact_shard if is_compact else tensor_files.write_shard
     shards = [write(folder, number, boxes) for number, boxes in groups]
     if widens:
-        for entry in (entry for shard in shards for entry in shard["tensors"].values()):
-            if entry["dtype"] == "bfloat16":
+        for name, entry in (item for shard in shards for item in shard["tensors"].items()):
+            if entry["dtype"] == "bfloat16" and name.startswith("model."):
                 entry["dtype"] = "float32"
     return shards
 

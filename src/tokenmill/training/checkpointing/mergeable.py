@@ -95,6 +95,7 @@ def _list_options(model: KnownModel) -> dict[str, Any]:
     options = {
         join_keys(keys): value for keys, value in flatten(without_origin(plain(config or model.sizes)))
     }
+    options.pop("num_mtp_layers", None)  # MTP layers that not all models have are carried, and not averaged
     return {key: value for key, value in options.items() if key not in _INIT_OPTIONS}
 
 

@@ -24,6 +24,7 @@ from tokenmill.checkpoint.index import (
     TUNING_KEY,
 )
 from tokenmill.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -33,6 +34,7 @@ from tokenmill.executors.planning.estimate import (
     checker,
     estimator,
 )
+from tokenmill.models.carried import Carried
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
@@ -84,6 +86,12 @@ def grow_model(
     extra[NEW_TOKENS_KEY] = [*source.state.extra.get(NEW_TOKENS_KEY, ()), *_describe_tokens(grown)]
     state = replace(source.state, model={**source.state.model, "vocab_size": vocab_size}, extra=extra)
     return _grow_weights(source, _find_tables(sizes), grown.pieces, vocab_size), state
+
+
+def mark_new_tokens(source: Checkpoint) -> Checkpoint:
+    """Return a view of a checkpoint whose carried tensors are recorded as lacking the model's new tokens."""
+    state = replace(Carried.from_state(source.state), has_new_tokens=True).add_to(source.state)
+    return CheckpointView(source, state, {name: name for name in source.names})
 
 
 def _describe_tokens(grown: GrownTokenizer) -> list[dict[str, Any]]:
@@ -219,7 +227,7 @@ def run(config: NewTokens, task: Task) -> None:
         state = replace(state, extra={**state.extra, TUNING_KEY: source.state.extra[TUNING_KEY]})
 
     # Write the two outputs.
-    publish_weights(task, weights, state, shard_bytes=SHARD_BYTES)
+    publish_weights(task, weights, state, shard_bytes=SHARD_BYTES, carried_from=mark_new_tokens(source))
     for name, data in files_of(grown.tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
             file.write(data)

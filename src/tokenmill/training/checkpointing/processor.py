@@ -35,7 +35,7 @@ Other files may be a user's private notes or data, which must not reach the Hub.
 """
 _LOST_ENCODERS = (
     "The export is a text model, without the image or audio encoders of the published model. To keep them, "
-    "start from 'MODEL#implementation=transformers', or export a LoRA run with --format adapter."
+    "start a new run from the published model, or export a LoRA run with --format adapter."
 )
 _LOST_PROCESSOR = (
     "The export has no processor. For images, video or audio, copy preprocessor_config.json, "
@@ -48,7 +48,7 @@ _OTHER_TEMPLATE = (
 
 
 def keeps_encoders(sizes: TransformerConfig) -> bool:
-    """Return whether a model's weights include an image or audio encoder."""
+    """Return whether a model that transformers runs has an image or audio encoder."""
     transformers_model = sizes.transformers
     return transformers_model is not None and bool(
         re.search(r'"(vision|audio)_config": \{', transformers_model.config)
@@ -95,12 +95,12 @@ def list_processor_templates(tokenizer: Tokenizer) -> list[str]:
     return list(_find_templates(_unpack(tokenizer)).values())
 
 
-def list_losses(sizes: TransformerConfig, tokenizer: Tokenizer | None) -> tuple[str, ...]:
+def list_losses(tokenizer: Tokenizer | None, *, has_encoders: bool) -> tuple[str, ...]:
     """Return warnings about the encoders or the processor of a multimodal model's export.
 
     The export may lack either of them, or its processor may have another chat template than the tokenizer.
     """
-    if not keeps_encoders(sizes):
+    if not has_encoders:
         return (_LOST_ENCODERS,) if is_multimodal(tokenizer) else ()
     files = _unpack(tokenizer) if tokenizer else {}
     if tokenizer is None or not any("processor" in name for name in files):
