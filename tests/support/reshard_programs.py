@@ -3,7 +3,7 @@
 import logging
 
 import torch
-from tools.lib.parity_runs import MODELS, Case, make_learner
+from tools.lib.parity_runs import MODELS, MTP_MODELS, Case, make_learner
 
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
@@ -16,7 +16,7 @@ def take_over(
     world: World, model: str, case: Case, source: str | None, target: str, num_steps: int
 ) -> list[float]:
     """Resume from the checkpoints of ``source`` for some steps, and save in ``target``; gives the losses."""
-    learner = make_learner(world, MODELS[model], case.parallel)
+    learner = make_learner(world, (MODELS | MTP_MODELS)[model], case.parallel)
     log, policy = logging.getLogger("reshard"), SavePolicy(in_background=False)
     done = 0
     if source is not None:

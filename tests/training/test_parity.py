@@ -15,9 +15,11 @@ from tools.lib.parity_runs import (
     EIGHT_RANKS,
     FOUR_RANKS,
     MODELS,
+    MTP_MODELS,
     MUON_AND_MASKS,
     PLAIN,
     SIX_RANKS,
+    SIXTEEN_RANKS,
     TWO_RANKS,
     Case,
     Trace,
@@ -93,7 +95,11 @@ GEMMAS = {
     "gemma4": replace(MODELS["llama tied"], **GEMMA4),
     "gemma4 experts": replace(MODELS["llama tied"], **GEMMA4_EXPERTS),
 }
-KNOWN = {**GEMMAS, **MODELS, **WINDOW, **LONGROPE, **OPTIONS}
+MTP_VARIANTS = {
+    f"mtp, {name}": replace(model, num_mtp_layers=1)
+    for name, model in {**OPTIONS, **GEMMAS, "delta net": MODELS["delta net"]}.items()
+}
+KNOWN = {**GEMMAS, **MODELS, **MTP_MODELS, **MTP_VARIANTS, **WINDOW, **LONGROPE, **OPTIONS}
 CELLS = [
     (model, layout)
     for model, layout in itertools.product(MODELS, TWO_RANKS)
@@ -324,3 +330,45 @@ def test_parity_reference_runs_clip_gradients_mask_labels_and_move_all_parameter
 @pytest.mark.parametrize("layout", ["tp+sp", "cp-zigzag", "cp-contiguous"])
 def test_delta_net_with_muon_and_document_masks_matches_single_process(layout: str) -> None:
     check("delta net", TWO_RANKS[layout], num_steps=2, variant=MUON_AND_MASKS)
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("mtp tied-tp+sp", "mtp tied-cp-zigzag", "mtp hybrid-pp-1f1b", "mtp hybrid-ep")
+@pytest.mark.parametrize(
+    ("model", "layout"),
+    [(model, name) for name, case in LAYOUTS.items() for model in MTP_MODELS if case.fits(MTP_MODELS[model])],
+)
+def test_mtp_in_parallel_layouts_matches_single_process(model: str, layout: str) -> None:
+    check(model, LAYOUTS[layout], num_steps=3)
+    assert len(alone(model, 3).mtp_losses) == 3 * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", SIXTEEN_RANKS)
+def test_mtp_on_sixteen_ranks_matches_single_process(layout: str) -> None:
+    check("mtp hybrid", SIXTEEN_RANKS[layout], num_steps=2, variant=MUON_AND_MASKS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", TWO_RANKS)
+def test_mtp_with_muon_and_document_masks_matches_single_process(layout: str) -> None:
+    check("mtp hybrid", TWO_RANKS[layout], num_steps=2, variant=MUON_AND_MASKS)
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("mtp hybrid-fsdp-full")
+@pytest.mark.parametrize("kind", ["selective", "full"])
+@pytest.mark.parametrize("layout", ["dp+zero1", "zero2", "fsdp", "tp+sp", "pp-interleaved", "cp-zigzag"])
+@pytest.mark.parametrize("model", MTP_MODELS)
+def test_mtp_with_recomputation_on_gpu_code_paths_matches_single_process(
+    model: str, layout: str, kind: str
+) -> None:
+    case = Case(mesh=TWO_RANKS[layout].mesh, options={**TWO_RANKS[layout].options, "recompute": kind})
+    check(model, case, num_steps=2, variant=AS_ON_GPUS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["tp+sp", "pp-interleaved", "cp-zigzag"])
+@pytest.mark.parametrize("model", MTP_VARIANTS)
+def test_mtp_in_architecture_variants_matches_single_process(model: str, layout: str) -> None:
+    check(model, TWO_RANKS[layout], num_steps=2)

@@ -81,6 +81,13 @@ MODELS: dict[str, TransformerConfig] = {
 }
 
 
+MTP_MODELS: dict[str, TransformerConfig] = {
+    "mtp tied": replace(_LLAMA, num_mtp_layers=2),
+    "mtp hybrid": replace(MODELS["hybrid"], num_mtp_layers=2),
+}
+"""With multi-token prediction: a dense model with tied embeddings, and an untied one with experts."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Case:
     """A layout."""
@@ -159,6 +166,9 @@ EIGHT_RANKS: dict[str, Case] = {
     "hsdp 2x2 pp2": _case(dp=4, pp=2, options=_FSDP | _PAIRS),
     "fsdp tp2 pp2": _case(dp=2, tp=2, pp=2, options=_FSDP | {"sequence_parallel": True}),
 }
+SIXTEEN_RANKS: dict[str, Case] = {
+    "dp2 cp2 tp2 pp2": _case(dp=2, cp=2, tp=2, pp=2, ep=2, options={"sequence_parallel": True}),
+}
 
 
 class Sequences:
@@ -197,6 +207,8 @@ class Trace:
     """Results of a training on one rank."""
 
     losses: list[float]
+    mtp_losses: list[float]
+    """Of every step and depth."""
     norms: list[float]
     valid_here: list[int]
     """Valid labels of this rank, step by step."""
@@ -278,12 +290,14 @@ def train(
 
 def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
     losses, norms, valid_here = [], [], []
+    mtp_losses: list[float] = []
     first: list[Piece] = []
     batches = vars(Learner)["_read_microbatches"]
     for step in range(1, num_steps + 1):
         valid_here.append(sum(batch.num_valid for batch in batches(learner, step)))
         result = learner.learn(step, overlap=overlap)
         losses.append(result.loss)
+        mtp_losses += [loss for name, loss in result.terms.items() if name.startswith("mtp_")]
         norms.append(result.gradient_norm)
         # the optimizer has scaled them by the clipping factor, the same on every rank
         first = first or _gradients(learner)
@@ -291,7 +305,13 @@ def _trace(learner: Learner, num_steps: int, *, overlap: bool) -> Trace:
     heldout = learner.evaluate(Sequences(), 7)
     assert heldout is not None
     return Trace(
-        losses=losses, norms=norms, valid_here=valid_here, first_gradients=first, held=held, heldout=heldout
+        losses=losses,
+        mtp_losses=mtp_losses,
+        norms=norms,
+        valid_here=valid_here,
+        first_gradients=first,
+        held=held,
+        heldout=heldout,
     )
 
 
@@ -348,7 +368,7 @@ class Differences:
     """Differences between a layout and one process; the largest over ranks, steps and tensors."""
 
     loss: float
-    """Relative, over all steps."""
+    """Relative, over all steps, and including the losses of multi-token prediction."""
     first_loss: float
     """Relative, of the first step."""
     first_norm: float
@@ -375,7 +395,9 @@ def compare(traces: Sequence[Trace], want: Trace) -> Differences:
     assert all(wanted[name].abs().max() > 0 for name in moments), "a parameter has no gradient"
     parameters = [name for name in wanted if name.startswith("model.")]
     return Differences(
-        loss=largest(_relative(trace.losses, want.losses) for trace in traces),
+        loss=largest(
+            _relative(trace.losses + trace.mtp_losses, want.losses + want.mtp_losses) for trace in traces
+        ),
         first_loss=largest(_relative(trace.losses[:1], want.losses[:1]) for trace in traces),
         first_norm=largest(_relative(trace.norms[:1], want.norms[:1]) for trace in traces),
         gradients=largest(_scaled(gradients[name], expected, name) for name in expected),

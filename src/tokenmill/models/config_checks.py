@@ -95,6 +95,14 @@ def _check_whole(config: Any) -> None:
     if not config.is_whole:
         return
     model_field = "module" if config.transformers is None else "transformers"
+    if config.num_mtp_layers:
+        raise ConfigError(
+            "multi-token prediction needs a model that is built from tokenmill's own blocks",
+            where="mtp_depth",
+            expected="0 for a custom module, or for a model that transformers runs",
+            got=str(config.num_mtp_layers),
+            fix="remove --mtp-depth, or use a model of a family that tokenmill implements itself",
+        )
     for item in dataclasses.fields(config):
         is_set = item.default is not dataclasses.MISSING and getattr(config, item.name) != item.default
         if is_set and item.name not in (model_field, *WHOLE_OPTIONS[model_field]):
@@ -245,7 +253,7 @@ def _check_layers(config: Any) -> None:
             where="num_mtp_layers",
             expected="0, or a hybrid model with attention_layers",
             got=str(config.num_mtp_layers),
-            fix="train without multi-token prediction, or keep attention in some blocks",
+            fix="remove --mtp-depth, or keep attention in some blocks",
         )
     may_lack_mlp = config.mamba or config.mixer or config.feed_forward
     if not config.intermediate_size and not may_lack_mlp and not config.is_whole:

@@ -112,12 +112,14 @@ def changed_model(
     asked: Mapping[str, Any] | None = None,
     context_len: int = 0,
 ) -> TransformerConfig:
-    """Apply the values ``asked`` to a model, and then the ``model_changes`` of a training config.
+    """Apply the values ``asked`` to a model, then a training config's ``model_changes`` and ``mtp_depth``.
 
     Raises:
         ConfigError: an option is unknown, or conflicts with the rest of the model.
     """
     changes = dict(options.get("model_changes") or {})
+    if options.get("mtp_depth") is not None:
+        changes["num_mtp_layers"] = options["mtp_depth"]
     if not changes and not asked:
         return model
     if changes.get("rope_theta") == "auto":

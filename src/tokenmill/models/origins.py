@@ -215,7 +215,7 @@ def _predict_trained(origin: InputOrigin) -> KnownModel:
     model = KnownModel(
         where=where, sizes=_predict_sizes(origin, tokenizer), tokenizer=tokenizer, seq_len=seq_len
     )
-    if not origin.options.get("model_changes"):
+    if not origin.options.get("model_changes") and origin.options.get("mtp_depth") is None:
         return model
     # The changes can be applied only to a complete config. Without one, no size is certain.
     changed_sizes = plain(changed_model(model.config, origin.options)) if model.config else {}

@@ -586,14 +586,14 @@ class TransformerConfig:
         """
         total = 6.0 * self.num_active_parameters
         for layer in range(self.num_layers):
-            total += self._other_flops(layer, seq_len, is_causal=is_causal)
+            total += self.other_flops(layer, seq_len, is_causal=is_causal)
         for layer in self.mtp_layers:
             projection_and_head = self.hidden_size * (2 * self.hidden_size + self.vocab_size)
             total += 6.0 * (self.with_mtp_blocks.active_matrices(layer) + projection_and_head)
-            total += self.with_mtp_blocks._other_flops(layer, seq_len, is_causal=is_causal)
+            total += self.with_mtp_blocks.other_flops(layer, seq_len, is_causal=is_causal)
         return total
 
-    def _other_flops(self, layer: int, seq_len: int, *, is_causal: bool) -> float:
+    def other_flops(self, layer: int, seq_len: int, *, is_causal: bool) -> float:
         """Return a block's operations per trained token, without the matmuls with its weights."""
         causal_factor = 0.5 if is_causal and self.attends(layer) else 1.0
         total = causal_factor * self.mixer_of(layer).other_flops(self.of_layer(layer), layer, seq_len)

@@ -204,7 +204,7 @@ class GradientBuckets:
         layout: this rank's groups. Gradients are summed over ``data``, and those of experts over
             ``expert_data``.
         shard: every rank of a group updates only some rows of each parameter (ZeRO-1).
-        tied: the names of the embedding and the output layer if their weights are tied. They are two leaves
+        tied: the names of the embedding and of its tied copy, such as the output layer. They are two leaves
             whose gradients are added. If they share their memory, only the embedding is updated.
         bucket_bytes: the size at which a bucket is closed. A larger parameter gets its own bucket. None means
             40 MB for each rank of the group, and at most 200 MB.
@@ -297,19 +297,23 @@ class GradientBuckets:
 
     def receive(self, name: str, parameter: Tensor) -> None:
         """Add a parameter's finished gradient to its bucket, and free it. The parameter's hook calls this."""
+        if parameter.grad is not None:  # otherwise a matmul has added it already
+            self.add(name, parameter.grad)
+        parameter.grad = None
+        if self._is_last:
+            self._bucket_of[name].arrived.add(name)
+            self._launch_full()
+
+    def add(self, name: str, grad: Tensor) -> None:
+        """Add a gradient of a whole parameter to its bucket, in a backward pass that has not finished it."""
         bucket = self._bucket_of[name]
-        grad = parameter.grad  # None if a matmul has added it already
-        if grad is not None and len(bucket.flat) == 1:
+        if len(bucket.flat) == 1:
             # Coalesce first, since a GPU would add the repeated rows of a sparse gradient in a
             # nondeterministic order.
             self.gradients[name].add_(grad.coalesce() if grad.is_sparse else grad)
-        elif grad is not None:
-            for region, rows in bucket.slots[name].pairs(bucket.flat, grad):
-                region.add_(rows)
-        parameter.grad = None
-        if self._is_last:
-            bucket.arrived.add(name)
-            self._launch_full()
+            return
+        for region, rows in bucket.slots[name].pairs(bucket.flat, grad):
+            region.add_(rows)
 
     def finish_step(self) -> None:
         """Wait until ``gradients`` are fully reduced.

@@ -49,6 +49,13 @@ class _UnitBucket:
             self._flat = self.own.new_empty(self._shards.size, len(self.own))
         return self._flat.view(slot.parameter.shape), has_gradients
 
+    def accumulate(self, name: str, grad: Tensor) -> None:
+        """Add a gradient of one parameter to the flat buffer, which is allocated if necessary."""
+        if self._flat is None:
+            self._flat = self.own.new_zeros(self._shards.size, len(self.own))
+        for region, rows in self.slots[name].pairs(self._flat, grad):
+            region.add_(rows)
+
     def pack(self) -> None:
         """Move the parameters' ``grad`` tensors into the flat buffer, which is allocated if necessary."""
         # A parameter has no gradient if it is unused, or if a matmul has written it into the bucket.
@@ -137,6 +144,10 @@ class ShardedGradients(GradientBuckets):
 
     def _find_target(self, name: str) -> GradientTarget | None:
         return self._bucket_by_parameter[name].claim() if self._is_in_step else None
+
+    def add(self, name: str, grad: Tensor) -> None:
+        """Add a gradient of a whole parameter to its bucket, in the backward pass of its unit."""
+        self._bucket_by_parameter[name].accumulate(name, grad)
 
     def start_step(self) -> None:
         """Set all gradients to zero."""

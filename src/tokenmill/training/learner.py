@@ -484,6 +484,7 @@ def build_learner(
         schedule=config.learning_rates(),
         guard=config.guard,
     )
+    learner.model.mtp_weight = config.mtp_weight
     if config.fp8:
         use_fp8(learner.model)
     learner.skipped = SkippedData.parse(vars(config))

@@ -25,6 +25,18 @@ __all__ = ["Batch", "Loader", "Stream", "Window"]
 
 
 @dataclass(frozen=True, kw_only=True)
+class MTPTargets:
+    """The inputs and labels of one depth of multi-token prediction (see ``mtp_loss``)."""
+
+    next_ids: Tensor
+    """[B, S] int64: the token that the depth reads at each position."""
+    labels: Tensor
+    """[B, S] int64: the token that follows it, or ``IGNORED``."""
+    scored: Tensor | None = None
+    """The flat indices of the valid labels, if the output layer should skip the other positions."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Batch:
     """Input sequences and their labels."""
 
@@ -37,6 +49,8 @@ class Batch:
 
     None if attention is not restricted to documents.
     """
+    mtp_targets: tuple[MTPTargets, ...] = ()
+    """The targets of each depth of multi-token prediction. ``ParallelModel.local`` adds them."""
 
     @property
     def num_valid(self) -> int:

@@ -127,6 +127,11 @@ class ParallelConfig:
         """The kind of recomputation as text, with the number of layers if ``recompute_layers`` is set."""
         return self.recompute_kind + (f", {self.recompute_layers} layers" if self.recompute_layers else "")
 
+    @property
+    def mtp_recompute(self) -> Recompute:
+        """The recomputation of MTP blocks, which are never among the first ``recompute_layers`` blocks."""
+        return "none" if self.recompute_layers else self.recompute_kind
+
     def recompute_of(self, place: int) -> Recompute:
         """Return the kind of recomputation for the block at index ``place`` of its pipeline stage."""
         return "none" if 0 < self.recompute_layers <= place else self.recompute_kind

@@ -59,9 +59,11 @@ from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, shard_parameters, shards_of
 from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
 from tokenmill.training.document_masks import attend_within_documents
-from tokenmill.training.loader import Batch
+from tokenmill.training.loader import Batch, MTPTargets
+from tokenmill.training.mtp_loss import MTPLoss, name_losses, shift_targets
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner, only_for
+from tokenmill.training.shared_options import MTP_WEIGHT
 from tokenmill.training.torch_setup import allow_varying_sizes, check_compiler, skip_triton_hash
 
 __all__ = ["ParallelModel"]
@@ -98,8 +100,9 @@ class ParallelModel:
         chunks: this rank's layers. Sharded parameters have values only in a pass and in ``whole_weights``.
         buckets: this rank's gradients, chunk by chunk.
         consumed_tokens: tokens trained on so far. The trainer sets it before it calls a hook.
-        own_losses: the auxiliary losses that a custom or transformers model returned, by name. Each is
-            summed over this rank's tokens of the last step.
+        own_losses: the MTP losses, or the auxiliary losses that a custom or transformers model returned, by
+            name. Each is summed over this rank's tokens of the last step.
+        mtp_weight: the weight of the MTP loss, in a model with MTP layers.
     """
 
     def __init__(
@@ -119,6 +122,7 @@ class ParallelModel:
         self.uses_fp8 = False
         self.consumed_tokens = 0
         self.own_losses: dict[str, Tensor] = {}
+        self.mtp_weight = MTP_WEIGHT
         if parallel.ep > 1:
             allow_varying_sizes(world.device)
 
@@ -154,6 +158,7 @@ class ParallelModel:
 
         # Set up recomputation, weight gathering and gradient reduction.
         self._through = self._build_block_wrapper()
+        self._mtp_through = self._through  # only recomputes, since MTP blocks are gathered with the head
         self._calls: dict[ShardedWeights, CallPasses] = {}
         self._resident = [self._build_resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
@@ -194,8 +199,8 @@ class ParallelModel:
         if self._sharding not in ("optimizer", "gradients"):
             return None
         trainable = {name: value for name, value in chunk.named_parameters() if value.requires_grad}
-        if chunk.tied and chunk.chunk.has_embedding:  # it shares the embedding's memory
-            trainable.pop("head.weight", None)
+        if chunk.chunk.has_embedding:  # a tied copy shares the embedding's memory
+            trainable = {name: value for name, value in trainable.items() if name not in chunk.tied}
         return ShardedWeights(trainable, placements(chunk), self._groups, is_resident=True)
 
     def _list_weights(self) -> list[ShardedWeights | None]:
@@ -206,7 +211,7 @@ class ParallelModel:
 
     def _build_buckets(self, chunk: Transformer, weights: ShardedWeights | None) -> GradientBuckets:
         """Create the buffers in which a chunk's gradients are accumulated and reduced."""
-        tied = ("embed.weight", "head.weight") if self.config.tied_embeddings else None
+        tied = ("embed.weight", self.config.tied_copy) if self.config.tied_copy else None
         parameters = dict(chunk.named_parameters())
         shard_placements = placements(chunk)
         is_trainable = any(value.requires_grad for value in parameters.values())
@@ -241,6 +246,9 @@ class ParallelModel:
             return
         for block in model.layers.children():
             block.compile()
+        if self.config.num_mtp_layers:
+            for layer in model.mtp:
+                layer.get_submodule("block").compile()
 
     def _boundary(self, dtype: torch.dtype) -> Boundary:
         """Return the shape and dtype of the activations that pipeline stages send to each other."""
@@ -274,6 +282,7 @@ class ParallelModel:
         before = self._parallel
         self._parallel = before.fully_recomputed()
         self._through = self._build_block_wrapper()
+        self._mtp_through = self._through
         return self._parallel != before
 
     @contextlib.contextmanager
@@ -281,14 +290,16 @@ class ParallelModel:
         """Call every transformer block through ``wrapper`` within the ``with`` block.
 
         The first argument of ``wrapper`` is the usual ``BlockWrapper``, or None if there is none. With
-        ``recomputes`` it is the ``BlockWrapper`` for full recomputation.
+        ``recomputes`` it is the ``BlockWrapper`` for full recomputation. MTP blocks are not wrapped.
         """
         before = self._through
-        self._through = functools.partial(wrapper, block_runner("full") if recomputes else before)
+        self._mtp_through = block_runner("full") if recomputes else before
+        self._through = functools.partial(wrapper, self._mtp_through)
         try:
             yield
         finally:
             self._through = before
+            self._mtp_through = before
 
     def initialise(self, seed: int) -> None:
         """Initialise this rank's shard of the weights. The values do not depend on the parallel layout."""
@@ -371,28 +382,54 @@ class ParallelModel:
     def sum_own_losses(self) -> dict[str, Tensor]:
         """Return the model's auxiliary losses in the last step by name, summed over this rank's tokens.
 
-        These are the routers' balance loss and z-loss, or the losses that a custom or transformers model
-        returned. All ranks return the same names.
+        These are the routers' balance loss and z-loss, and ``own_losses``. All ranks return the same names.
         """
         experts = self.config.experts
         if experts is None:
             return self.own_losses
         totals = sum((module.router.losses for module in self.experts()), torch.zeros(2, device=self.device))
         loss_weights = {"balance": experts.balance_loss, "router_z": experts.z_loss}
-        return {name: totals[index].double() for index, name in enumerate(loss_weights) if loss_weights[name]}
+        router_losses = {
+            name: totals[index].double() for index, name in enumerate(loss_weights) if loss_weights[name]
+        }
+        return router_losses | self.own_losses
 
     def local(self, batch: Batch) -> Batch:
         """Return this rank's context parallel slice of a batch, on its device.
 
-        ``Batch.documents`` is not sliced.
+        ``Batch.documents`` is not sliced. The targets of MTP are shifted first, since they cross the slices.
         """
-        group, order = self.layout.cp, self.layout.context_order
-        inputs, labels = (take_local(part, group, order) for part in (batch.inputs, batch.labels))
+        depths = range(self.config.num_mtp_layers if self.chunks[-1].chunk.has_head else 0)
+        whole_targets = [
+            shift_targets(batch.inputs, batch.labels, batch.documents, depth) for depth in depths
+        ]
         return Batch(
-            inputs=inputs.to(self.device, non_blocking=True),
-            labels=labels.to(self.device, non_blocking=True),
+            inputs=self._send_local(batch.inputs),
+            labels=self._send_local(batch.labels),
             documents=batch.documents,
+            mtp_targets=tuple(
+                MTPTargets(next_ids=self._send_local(whole.next_ids), labels=self._send_local(whole.labels))
+                for whole in whole_targets
+            ),
         )
+
+    def _send_local(self, whole_bs: Tensor) -> Tensor:
+        """Copy this rank's context parallel slice of a tensor [B, S] to its device."""
+        local_bs = take_local(whole_bs, self.layout.cp, self.layout.context_order)
+        return local_bs.to(self.device, non_blocking=True)
+
+    def run_mtp(
+        self, loss: MTPLoss, hidden: Tensor, targets: Sequence[MTPTargets], options: Mapping[str, Any]
+    ) -> Tensor:
+        """Run the MTP layers after the last chunk's forward pass, and return the result of ``loss``.
+
+        ``hidden`` is the result of that pass, and ``options`` are its keyword arguments.
+        """
+        chunk = self.chunks[-1]
+        call = chunk.build_context(
+            hidden, positions=options.get("positions"), attend=options["attend"], rope=options["rope"]
+        )
+        return loss.compute(chunk, hidden, targets, call, self._mtp_through, self.buckets[-1])
 
     def backward(
         self,
@@ -412,7 +449,7 @@ class ParallelModel:
 
         Returns:
             Sum of negative log-likelihoods and z-loss, float64. Zero except on the first tensor parallel rank
-            of the last pipeline stage.
+            of the last pipeline stage. The MTP losses are trained on too, but are left in ``own_losses``.
 
         Raises:
             GangError: a rank is lost.
@@ -425,16 +462,24 @@ class ParallelModel:
         self.own_losses = {}
         for buckets in self.buckets:
             buckets.start_step()
+        mtp_loss = None
+        if batches[0].mtp_targets:
+            targets = [batch.mtp_targets for batch in batches]
+            mtp_loss = MTPLoss.for_step(targets, self.layout, weight=self.mtp_weight, z_loss=z_loss)
         passes = [
-            _ChunkForward(self, chunk, batches, num_valid, z_loss=z_loss, objective=objective)
+            _ChunkForward(self, chunk, batches, num_valid, z_loss=z_loss, objective=objective, mtp=mtp_loss)
             for chunk in self.chunks
         ]
         self.run_schedule(self._schedules[len(batches)], passes)
+        if self.config.num_mtp_layers:
+            # All ranks report the same names, so the earlier pipeline stages report zeros.
+            zeros = torch.zeros(self.config.num_mtp_layers, dtype=torch.float64, device=self.device)
+            self.own_losses = name_losses(zeros if mtp_loss is None else num_valid * mtp_loss.means)
         return self._local_loss(passes)
 
     @torch.no_grad()
     def evaluate(self, batches: Sequence[Batch]) -> Tensor:
-        """Return the summed loss as ``backward`` does, but in evaluation mode and without gradients.
+        """Return the summed loss as ``backward`` does, but in evaluation mode, without gradients or MTP.
 
         All ranks must pass the same number of batches.
         """
@@ -575,6 +620,7 @@ class _ChunkForward:
         *,
         z_loss: float = 0.0,
         objective: LossFunction | None = None,
+        mtp: MTPLoss | None = None,
     ) -> None:
         self._model = model
         self._chunk = chunk
@@ -582,12 +628,14 @@ class _ChunkForward:
         self._num_valid = num_valid
         self._z_loss = z_loss
         self._objective = objective
+        self._mtp = mtp
         self.total = torch.zeros((), dtype=torch.float64, device=model.device)
 
     def __call__(self, received: Tensor | None, microbatch: int) -> Tensor:
         batch = self._batches[microbatch]
         inputs = batch.inputs if received is None else received
-        hidden: Tensor = self._chunk(inputs, **self._model.options(len(batch.inputs), batch.documents))
+        options = self._model.options(len(batch.inputs), batch.documents)
+        hidden: Tensor = self._chunk(inputs, **options)
         if not self._chunk.chunk.has_head:
             return hidden
         if self._objective is None:
@@ -601,4 +649,6 @@ class _ChunkForward:
                 totals = self._model.own_losses
                 totals[name] = totals.get(name, 0) + auxiliary_loss.detach().double()
                 loss = loss + auxiliary_loss
-        return loss / self._num_valid
+        if self._mtp is None:
+            return loss / self._num_valid
+        return loss / self._num_valid + self._model.run_mtp(self._mtp, hidden, batch.mtp_targets, options)

@@ -25,7 +25,7 @@ from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
-from tokenmill.training.shared_options import LoopOptions
+from tokenmill.training.shared_options import MTP_WEIGHT, LoopOptions, check_mtp_weight
 from tokenmill.training.shrinking import ModelChoice, choose_tiny_model, count_smoke_steps
 
 __all__ = [
@@ -148,6 +148,17 @@ class TrainerConfig(LoopOptions):
 
     With 0, the model trains on ``losses`` alone.
     """
+    mtp_depth: int | None = fixed(added(None))
+    """Number of layers for multi-token prediction (MTP), each of which predicts one token further ahead.
+
+    None keeps the model's ``num_mtp_layers``, so a run that starts from a checkpoint trains MTP if the
+    checkpoint's run did. Layers that the checkpoint lacks are initialised randomly. 0 turns MTP off.
+    """
+    mtp_weight: float = added(MTP_WEIGHT)
+    """Weight of the MTP loss, which is the mean cross-entropy of the depths.
+
+    The logged loss and the held-out loss do not include it. Each depth has its own curve, ``loss/mtp_N``.
+    """
     callbacks: tuple[CustomCallback, ...] = added(())
     """Classes that are called after every step, each as ``{kind: mine.watch.Drift, OPTION: VALUE}``."""
     ema_decay: float = measurement(added(0.0))
@@ -259,6 +270,9 @@ class TrainerConfig(LoopOptions):
                 expected="1, or a class in losses",
                 got=str(self.cross_entropy_weight),
             )
+        if self.mtp_depth is not None:
+            check_range(self, "mtp_depth", at_least=0)
+        check_range(self, "mtp_weight", above=0, finite=True)
         self._check_fp8()
         self._check_ema()
         # Parse the remaining options now, only so that a malformed one raises here.
@@ -314,6 +328,18 @@ class TrainerConfig(LoopOptions):
                 expected="model.init: zero_outputs",
                 got="a model with initial weights of its own" if model.is_whole else model.init,
                 fix="--set jobs.JOB.config.bigram_init_steps=0",
+            )
+
+    def check_mtp(self, model: TransformerConfig) -> None:
+        """Raise ConfigError if the MTP options have no effect on a model, or sequences are too short."""
+        check_mtp_weight(self.mtp_weight, model.num_mtp_layers)
+        if model.num_mtp_layers >= self.seq_len:
+            raise ConfigError(
+                "the sequences are too short for the deepest layer of multi-token prediction",
+                where="mtp_depth",
+                expected=f"less than seq_len={self.seq_len}",
+                got=str(model.num_mtp_layers),
+                fix="--mtp-depth 1",
             )
 
     def is_heldout_due(self, step: int) -> bool:

@@ -142,6 +142,7 @@ class TrainingData:
             start_model.context_len if start_model and start_model.context_len > config.seq_len else 0
         )
         config.check_bigram_init(self.model)
+        config.check_mtp(self.model)
         self._tokenizer_sha256 = shards[0].tokenizer_sha256
 
     @property

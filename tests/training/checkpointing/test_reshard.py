@@ -80,6 +80,16 @@ def test_checkpoint_round_trips_and_resumes_between_two_parallel_layouts(
     check_goes_on(tmp_path, "hybrid", cases[here], cases[there])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("here", "there"), RING)
+def test_checkpoint_with_mtp_round_trips_and_resumes_between_two_parallel_layouts(
+    tmp_path: Path, here: str, there: str
+) -> None:
+    cases = {"one": ONE, **TWO}
+    check_there_and_back(tmp_path, "mtp hybrid", cases[here], cases[there])
+    check_goes_on(tmp_path, "mtp hybrid", cases[here], cases[there])
+
+
 def check_stop_and_resume(folder: Path, model: str, case: Case, num_steps: int) -> None:
     """A stop in the middle changes no bit of losses, parameters and optimizer state."""
     straight = go(model, case, None, folder / "straight", 2 * num_steps)

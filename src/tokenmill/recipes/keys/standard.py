@@ -160,6 +160,18 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "max-grad-norm": StandardOption(
         "NORM", "Gradient clipping.", "training:optimizer.max_gradient_norm", "clip-grad grad-clip"
     ),
+    "mtp-depth": StandardOption(
+        "N",
+        "Layers of multi-token prediction to train, in pretraining or SFT.",
+        "training:mtp_depth",
+        "mtp-num-layers",
+    ),
+    "mtp-weight": StandardOption(
+        "WEIGHT",
+        "Weight of the loss of multi-token prediction.",
+        "training:mtp_weight",
+        "mtp-loss-scaling-factor",
+    ),
     "seed": StandardOption("N", "Random seed for training.", "training:seed"),
     "save-steps": StandardOption(
         "N",

@@ -200,6 +200,23 @@ def head_bytes(config: TransformerConfig, load: LocalMicrobatch, *, is_direct: b
     )
 
 
+def mtp_bytes(
+    config: TransformerConfig, load: LocalMicrobatch, recompute: Recompute, head: HeadBytes
+) -> HeadBytes:
+    """Return the bytes of all MTP layers with their losses. ``head`` is the result of ``head_bytes``."""
+    if not config.num_mtp_layers:
+        return HeadBytes(kept=0, forward=0, backward=0)
+    blocks = config.with_mtp_blocks
+    block = block_bytes(blocks, config.num_layers, load, recompute)
+    # Before the block come two norms, and the projection of their joined outputs.
+    input_bytes = 2 * (_stream_norm(config, load).whole + load.stream * config.hidden_size * load.short)
+    return HeadBytes(
+        kept=config.num_mtp_layers * (input_bytes + block.kept + head.kept),
+        forward=head.forward,
+        backward=max(head.backward, block.again + working_bytes(blocks, config.num_layers, load)),
+    )
+
+
 def working_bytes(config: TransformerConfig, layer: int, load: LocalMicrobatch) -> int:
     """Return the bytes of the temporary gradients of a block's widest activations and largest matrix."""
     hidden_size = config.hidden_size

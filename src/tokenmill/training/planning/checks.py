@@ -165,6 +165,7 @@ def check_training(
     # 5. Check the model itself, and the layout.
     is_model_known = start is None or start.config is not None
     if is_model_known:
+        config.check_mtp(spec.model)
         warnings += _check_custom_layers(config, spec.model) + describe_unbalanced(spec.model, prefix)
         warnings += _describe_other_family(spec.model, family)
         has_new_tokens = start is not None and start.has_new_tokens

@@ -34,6 +34,7 @@ from tokenmill.training.planning.activations import (
     block_bytes,
     expert_rows,
     head_bytes,
+    mtp_bytes,
     table_bytes,
     working_bytes,
 )
@@ -163,6 +164,10 @@ class TrainingLayout:
             return replace(head, backward=head.backward + math.prod(local_weight_shape) * self.load.exact)
         return head
 
+    def mtp_bytes(self) -> HeadBytes:
+        """Return the bytes of the MTP layers and their losses, which are 0 without MTP."""
+        return mtp_bytes(self.model, self.load, self.parallel.mtp_recompute, self.fused_loss_bytes())
+
     def states(self, rank: int) -> ModelStates:
         """Return the bytes of the model states of a pipeline rank."""
         return self.count_states(self.chunks(rank), self.sharding)
@@ -215,7 +220,7 @@ class Memory:
     activations: int
     """Activations that are saved for backward passes."""
     loss: int
-    """Logits, and the output layer's gradients before accumulation."""
+    """Logits, the output layer's gradients before accumulation, and the activations of MTP layers."""
     recomputed: int
     """Recomputed activations of one block."""
     working: int
@@ -408,9 +413,10 @@ def _chunk_bytes(layout: TrainingLayout, chunk: Chunk) -> _ChunkBytes:
 
 
 def _head_bytes(layout: TrainingLayout) -> HeadBytes:
-    """Return the bytes of the cross-entropy and of custom losses, which get all logits at once."""
+    """Return the bytes of the cross-entropy, of MTP, and of custom losses, which get all logits at once."""
     load = layout.load
     cross_entropy = layout.fused_loss_bytes()
+    mtp = layout.mtp_bytes()
     logit_bytes = load.tokens * layout.model.vocab_size * load.exact
     hidden_bytes = load.tokens * layout.model.hidden_size * load.exact
     copies = layout.loss_copies
@@ -418,9 +424,11 @@ def _head_bytes(layout: TrainingLayout) -> HeadBytes:
         2 * logit_bytes if copies.logits else 0
     )  # an operation's input and output, or their gradients
     return HeadBytes(
-        kept=cross_entropy.kept + round(copies.logits * logit_bytes + copies.hidden * hidden_bytes),
+        kept=cross_entropy.kept
+        + mtp.kept
+        + round(copies.logits * logit_bytes + copies.hidden * hidden_bytes),
         forward=max(cross_entropy.forward, temporary_bytes),
-        backward=max(cross_entropy.backward, temporary_bytes),
+        backward=max(cross_entropy.backward, mtp.backward, temporary_bytes),
     )
 
 

@@ -19,7 +19,13 @@ from dataclasses import dataclass
 
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
 from tokenmill.models.layers.protocol import load_with_torch
-from tokenmill.models.parameter_shapes import ParameterShard, block_pieces, end_pieces, is_hidden_matrix
+from tokenmill.models.parameter_shapes import (
+    ParameterShard,
+    block_pieces,
+    end_pieces,
+    is_hidden_matrix,
+    mtp_pieces,
+)
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide, has_own_bucket
@@ -118,8 +124,7 @@ def count_states(config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: S
         ConfigError: heads, channels, groups, experts or vocabulary cannot be sharded this way.
     """
     ranks = _shard_ranks(mesh, options)
-    ends = tuple(end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head))
-    total = _count_pieces(ends, options, ranks)
+    total = _count_pieces(_ends(config, chunk, mesh), options, ranks)
     if config.is_whole and chunk.has_embedding:
         other_bytes = load_with_torch("whole.trace").list_shapes(config).num_kept * bytes_of(options.dtype)
         total += ModelStates(parameters=other_bytes, gradients=0, optimizer=0)
@@ -133,7 +138,7 @@ def count_expert_states(
 ) -> ModelStates:
     """Count only the model states of a chunk's experts."""
     total = ModelStates(parameters=0, gradients=0, optimizer=0)
-    for pieces, count in _blocks(config, chunk, mesh):
+    for pieces, count in (*_blocks(config, chunk, mesh), (_mtp(config, chunk, mesh), 1)):
         experts = tuple(piece for piece in pieces if piece.is_expert)
         total += count * _count_pieces(experts, options, _shard_ranks(mesh, options))
     return total
@@ -151,7 +156,7 @@ def muon_update_bytes(config: TransformerConfig, chunk: Chunk, mesh: Mesh, dtype
     """Return an upper bound on the bytes of Muon's temporaries for the matrices of a chunk."""
     matrices = [
         (piece, count)
-        for pieces, count in _blocks(config, chunk, mesh)
+        for pieces, count in (*_blocks(config, chunk, mesh), (_mtp(config, chunk, mesh), 1))
         for piece in pieces
         if is_hidden_matrix(piece.name, piece.shape)
     ]
@@ -165,10 +170,9 @@ def class_update_bytes(
     config: TransformerConfig, chunk: Chunk, mesh: Mesh, options: StateOptions, entry: OptimizerEntry
 ) -> int:
     """Estimate the bytes of the temporaries that a ``torch.optim`` class needs to update a chunk."""
-    ends = end_pieces(config, tp=mesh.tp, has_embedding=chunk.has_embedding, has_head=chunk.has_head)
     updated = [  # the parameters that the class updates, each with its number of occurrences
         (piece, count)
-        for pieces, count in ((tuple(ends), 1), *_blocks(config, chunk, mesh))
+        for pieces, count in ((_ends(config, chunk, mesh), 1), *_blocks(config, chunk, mesh))
         for piece in pieces
         if entry.updates(piece.name, piece.shape)
     ]
@@ -255,18 +259,35 @@ def unit_bytes(
             ends=waiting_bytes + (computed + reduced) * embedding,
         )
 
+    # The MTP layers and their copy of the embedding are gathered and reduced together with the output layer.
+    mtp = sum(piece.size for piece in _mtp(config, chunk, mesh))
+    if mtp and not config.tied_embeddings:
+        mtp += table
+    head += mtp
     last_block_bytes = gathered * block if chunk.has_head else 0
     table_has_own_bucket = num_gpus and has_own_bucket((local_vocab_size, config.hidden_size), num_gpus)
     # A unit without its own bucket is copied out of the buffer that it arrives in, and so counts twice.
     gathered_table = max(embedding, head) * (1 if table_has_own_bucket else 2)
     return UnitBytes(
         forward=gathered * max(2 * block, gathered_table) + last_block_bytes,
-        loss=gathered * (block + head),
+        loss=gathered * (block + head) + computed * mtp,
         # The previous unit's gradients are still being reduced. For the last block, that unit is the output
         # layer.
         blocks=(2 * gathered + computed) * block + wider_gradient_bytes + reduced * max(block, head),
         ends=(computed + reduced) * max(embedding, head) + last_block_bytes,
     )
+
+
+def _ends(config: TransformerConfig, chunk: Chunk, mesh: Mesh) -> tuple[ParameterShard, ...]:
+    """Return the parameters of a chunk outside its blocks, including those of the MTP layers."""
+    return tuple(
+        end_pieces(config, tp=mesh.tp, ep=mesh.ep, has_embedding=chunk.has_embedding, has_head=chunk.has_head)
+    )
+
+
+def _mtp(config: TransformerConfig, chunk: Chunk, mesh: Mesh) -> tuple[ParameterShard, ...]:
+    """Return the parameters of a chunk's MTP layers."""
+    return tuple(mtp_pieces(config, tp=mesh.tp, ep=mesh.ep)) if chunk.has_head else ()
 
 
 def _blocks(

@@ -215,6 +215,11 @@ def _equal_layers(model: TransformerConfig, first: int, end: int) -> tuple[tuple
     return tuple((layers[0], len(layers)) for layers in kinds.values())
 
 
+def _with_mtp_blocks(layout: TrainingLayout) -> TrainingLayout:
+    """Return a layout for estimating the costs of the MTP blocks, which are its model's last blocks."""
+    return replace(layout, model=layout.model.with_mtp_blocks)
+
+
 class _CostModel:
     """Converts the FLOPs and bytes of one layout to seconds."""
 
@@ -304,9 +309,21 @@ class _CostModel:
             total["output layer"] = (
                 head_seconds + 4 * num_logits * load.short / self.hardware.memory_bandwidth
             )
+        if chunk.has_head and model.num_mtp_layers:
+            total["multi-token prediction"] = model.num_mtp_layers * (
+                self._mtp_layer() + total["output layer"]
+            )
         if self.layout.sharding in ("gradients", "parameters"):
             total["gathering and reducing units"] = self._exposed(chunk, total["products, attention"])
         return total
+
+    def _mtp_layer(self) -> float:
+        """Return the seconds of one microbatch through the projection and the block of one MTP layer."""
+        layout = self.layout
+        blocks = _CostModel(_with_mtp_blocks(layout), self.hardware)
+        block_seconds = blocks.block(layout.model.num_layers, layout.parallel.mtp_recompute)
+        projection_weights = 2 * layout.model.hidden_size**2
+        return sum(block_seconds.values()) + self.compute(6.0 * layout.load.stream * projection_weights)
 
     def _exposed(self, chunk: Chunk, compute_seconds: float) -> float:
         """Return the seconds that a microbatch waits for gathering and reducing sharded parameters.
@@ -512,6 +529,8 @@ def sent_bytes(division: TrainingLayout) -> dict[str, float]:
             layer for chunk in division.chunks(rank) for layer in range(chunk.first_layer, chunk.end_layer)
         ]
         traffic = [_traffic(division, layer) for layer in layers]
+        if rank == mesh.pp - 1:
+            traffic += [_traffic(_with_mtp_blocks(division), layer) for layer in model.mtp_layers]
         bytes_by_axis = {
             axis: max(sent, num_microbatches * sum(block[axis] for block in traffic))
             for axis, sent in bytes_by_axis.items()
