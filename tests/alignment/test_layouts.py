@@ -205,6 +205,23 @@ def test_gpu_code_path_with_fused_loss_matches_single_process_gradients(method, 
     )
 
 
+@pytest.mark.not_quick
+@pytest.mark.slow_except("deep-layouts1")
+@pytest.mark.parametrize(
+    ("model", "layouts"),
+    [
+        ("plain", [*LAYOUTS, ZERO2, FSDP]),
+        ("deep", [{"pp": 2}, {"cp": 2}]),
+        ("qwen3.5", [{"ep": 2, **FSDP}, LAYOUTS[-1]]),
+    ],
+)
+def test_sft_with_mtp_matches_single_process_gradients(model, layouts, small, tmp_path, monkeypatch):
+    monkeypatch.setitem(METHODS, "mtp", ("sft", "conversations", {"mtp_depth": 2}))
+    inputs = small["conversations"] | {"checkpoint": write_model(tmp_path, MODELS[model])["checkpoint"]}
+    program = gradients_as_on_gpus if model == "plain" else gradients
+    compare("mtp", inputs, tmp_path, layouts, microbatches=(1,), program=program)
+
+
 def test_ppo_with_fsdp_and_offloaded_frozen_models_matches_single_process_gradients(small, tmp_path):
     compare("ppo", small["prompts"], tmp_path, [FSDP], offload=True)
 

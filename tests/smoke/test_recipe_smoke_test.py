@@ -156,6 +156,12 @@ def test_ranks_that_lack_memory_lose_their_data_parallelism_first():
     assert "train got no data parallelism" in describe_gaps(load("llama-8b"), tiny)[0]
 
 
+def test_tiny_training_keeps_multi_token_prediction():
+    tiny = shrink("llama-8b", "jobs.train.config.mtp_depth=2")
+    [config] = [job.config for job in tiny.recipe.jobs if job.name == "train"]
+    assert config["mtp_depth"] == 2
+
+
 def test_job_with_too_many_ranks_is_left_out():
     tiny = shrink("llama-8b", "jobs.train.config.parallel={tp: 4, pp: 4, cp: 2}", free_gb=1)
     assert not tiny.recipe.jobs

@@ -5,7 +5,7 @@ from unittest import mock
 
 import torch
 from alignment_ranks import gradients_as_on_gpus
-from tools.lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
+from tools.lib.parity_runs import AS_ON_GPUS, MODELS, MTP_MODELS, gpu_paths, make_learner
 from training_programs import train
 
 from tokenmill.kernels import swiglu
@@ -63,7 +63,8 @@ def check(learner):
 def check_layout(world, name, parallel, fault):
     """The verdict with a fault on the last rank, after which a step must give the bits of one without it."""
     with gpu_paths():
-        checked, other = (make_learner(world, MODELS[name], parallel, variant=AS_ON_GPUS) for _ in range(2))
+        model = (MODELS | MTP_MODELS)[name]
+        checked, other = (make_learner(world, model, parallel, variant=AS_ON_GPUS) for _ in range(2))
         own = fault if world.rank == world.mesh.world_size - 1 else "none"
         with _skipping_gathers() if fault == "late gather" else faulty_swiglu(own):
             verdict = check(checked)

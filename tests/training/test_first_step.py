@@ -290,6 +290,14 @@ def test_kernel_check_passes_in_every_parallel_layout(layout):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("layout", ["fsdp", "pp-1f1b"])
+def test_kernel_check_passes_with_mtp(layout):
+    case = LAYOUTS[layout]
+    results = pool(2).run(check_layout, "mtp hybrid", case.parallel, "none", mesh=case.mesh)
+    assert {verdict.outcome for verdict in succeeded(results)} == {"passed"}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "fault", "path"),
     [

@@ -333,7 +333,7 @@ def test_delta_net_with_muon_and_document_masks_matches_single_process(layout: s
 
 
 @pytest.mark.not_quick
-@pytest.mark.slow_except("mtp tied-tp+sp", "mtp tied-cp-zigzag", "mtp hybrid-pp-1f1b", "mtp hybrid-ep")
+@pytest.mark.slow_except("mtp tied-tp+sp", "mtp hybrid-pp-1f1b")
 @pytest.mark.parametrize(
     ("model", "layout"),
     [(model, name) for name, case in LAYOUTS.items() for model in MTP_MODELS if case.fits(MTP_MODELS[model])],

@@ -28,7 +28,7 @@ from tokenmill.executors.planning.shrinking import (
 from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.training.option_effects import execution, fixed, learning, measurement
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
-from tokenmill.training.shared_options import ComputeOptions, LoopOptions
+from tokenmill.training.shared_options import MTP_WEIGHT, ComputeOptions, LoopOptions, check_mtp_weight
 
 __all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
 
@@ -451,12 +451,37 @@ class OfflineConfig(TuningConfig):
     ``per_device_train_batch_size``, or 1 on one GPU. 0: a step of ``batch_size`` continues into the next
     epoch.
     """
+    mtp_depth: int = fixed(added(0))
+    """Number of layers for multi-token prediction (MTP) that SFT trains along with the model.
+
+    Layers that the model lacks are initialised randomly. With 0, the model's MTP layers stay unchanged.
+    """
+    mtp_weight: float = added(MTP_WEIGHT)
+    """Weight of the MTP loss, which is the mean cross-entropy of the depths on the scored tokens.
+
+    The logged loss and the held-out loss do not include it. Each depth has its own curve, ``loss/mtp_N``.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._check_mtp()
         check_range(self, "max_total_tokens", "batch_tokens", "batch_sequences", at_least=0, finite=True)
         check_range(self, "packing_parts", at_least=1)
         check_range(self, "last_batch_multiple", at_least=0)
+
+    def _check_mtp(self) -> None:
+        check_range(self, "mtp_depth", at_least=0)
+        check_range(self, "mtp_weight", above=0, finite=True)
+        check_mtp_weight(self.mtp_weight, self.mtp_depth)
+        if self.mtp_depth and self.lora is not None:
+            raise ConfigError(
+                "LoRA cannot train multi-token prediction, since an adapter cannot hold its layers",
+                where="mtp_depth",
+                expected="0 with LoRA",
+                got=str(self.mtp_depth),
+                fix="remove --lora and --qlora to train all weights; or remove --mtp-depth, which keeps the "
+                "model's MTP layers unchanged",
+            )
 
     @property
     def batch_option(self) -> str:
@@ -472,7 +497,7 @@ class OfflineConfig(TuningConfig):
 
     def work(self, inputs: Collection[str]) -> Work:
         """Describe the models and batches that an SFT job holds, for its memory estimate."""
-        work = replace(super().work(inputs), has_fused_loss=True)
+        work = replace(super().work(inputs), has_fused_loss=True, mtp_depth=self.mtp_depth)
         return replace(work, batch_tokens=self.batch_tokens, batch_sequences=self.batch_sequences)
 
     def within_tokens(self, num_examples: int, mean_tokens: float, max_tokens: int = 0) -> "OfflineConfig":

@@ -25,6 +25,8 @@ from tokenmill.alignment.packing import Packing, packing_of
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.attention_masks import PackedSequences, Spans, packed_sequences
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.training.loader import MTPTargets
+from tokenmill.training.mtp_loss import shift_left, shift_targets
 
 __all__ = ["Packing", "packing_of"]
 
@@ -211,6 +213,8 @@ class Microbatch:
         on_host = torch.tensor(table)
         send = functools.partial(Tensor.to, device=device, non_blocking=True)
         self.ids, self.labels, self.positions, self.text_lens, self._ends = send(on_host).unbind(dim=1)
+        self._on_host = on_host
+        self._local = local
         self._sizes = rows[0].sizes
         self._masks: dict[int, PackedSequences] = {}
         # The keys need to be gathered only if some are repeated, which happens in shared packing.
@@ -222,6 +226,23 @@ class Microbatch:
         self.scored = send(scored)
         self.places = send(places)
         self.num_scored = int(is_scored_bs.sum())
+
+    def shift_targets(self, depth: int) -> MTPTargets:
+        """Return this rank's targets for one depth of multi-token prediction, counted from 0.
+
+        The texts must not share a prefix, since the tokens that follow it would differ between them.
+        """
+        assert self._keys is None
+        ids, labels, positions = self._on_host[:, :3].unbind(dim=1)
+        whole = shift_targets(ids, labels, None, depth)
+        is_same_text = shift_left(positions, depth + 1, 0) == positions + depth + 1
+        local_labels = self._local(whole.labels.where(is_same_text, IGNORED))
+        send = functools.partial(Tensor.to, device=self.ids.device, non_blocking=True)
+        return MTPTargets(
+            next_ids=send(self._local(whole.next_ids)),
+            labels=send(local_labels),
+            scored=send((local_labels != IGNORED).flatten().nonzero()[:, 0]),
+        )
 
     def spans(self, window: int) -> Spans:
         """Return the range of keys that each query attends to, within a sliding window unless that is 0."""

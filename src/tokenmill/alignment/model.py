@@ -48,7 +48,7 @@ from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.autograd_collectives import sum_out
-from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.context_parallel import take_local
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.parallel.devices import choose_dtype, dtype_name, takes_gpu_paths
@@ -58,6 +58,8 @@ from tokenmill.parallel.tensor_parallel import enter
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.first_step.sketches import Sketches
+from tokenmill.training.loader import MTPTargets
+from tokenmill.training.mtp_loss import MTPLoss, name_losses
 from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
 
@@ -123,6 +125,7 @@ class ExampleModel(ParallelModel):
         self.checks: JobCheck | None = None
         self.num_learnt_tokens = 0
         self.step = 0
+        self._mtp_loss: MTPLoss | None = None  # of the last backward passes
         # The length of a row must be a multiple of ``_unit``.
         self._packing, self._unit = packing_of(config, parallel)
         check(parallel, config, seq_len=self._unit, num_microbatches=())
@@ -137,7 +140,7 @@ class ExampleModel(ParallelModel):
         with torch.device("meta"):
             model = Transformer(self.config, self.layout, chunk)
         is_sharded = self._sharding != "none"
-        if model.tied and chunk.has_embedding and dtype != torch.bfloat16 and not is_sharded:
+        if "head.weight" in model.tied and chunk.has_embedding and dtype != torch.bfloat16 and not is_sharded:
             # Let the embedding and the head accumulate into one gradient in place. Each temporary gradient
             # would be as large as the embedding.
             model.head, model.embed.sparse = None, True
@@ -163,7 +166,8 @@ class ExampleModel(ParallelModel):
     def run(self, examples: Sequence[Example], loss: Loss, *, learn: bool) -> dict[str, float]:
         """Run the examples through the model, and return each loss term summed over all examples.
 
-        With ``learn``, this also runs the backward pass, which leaves the gradient in ``buckets``.
+        With ``learn``, this also runs the backward pass, which leaves the gradient in ``buckets``. If the
+        model has MTP layers, it trains them too, and the result has the loss of each depth.
         """
         values_by_term: dict[str, list[Tensor]] = defaultdict(list)
 
@@ -178,7 +182,17 @@ class ExampleModel(ParallelModel):
         sums = {name: torch.stack(values).sum()[None] for name, values in values_by_term.items()}
         for name, [total] in self._gathered(sums):
             totals[name] += total
+        if learn and self.config.num_mtp_layers:
+            totals |= self._reduce_mtp_losses()
         return dict(totals)
+
+    def _reduce_mtp_losses(self) -> dict[str, float]:
+        """Return the mean loss of each depth in the last backward passes, by its name in the metrics."""
+        means = torch.zeros(self.config.num_mtp_layers, dtype=torch.float64, device=self.device)
+        if self._mtp_loss is not None:  # only the last pipeline stage has the MTP layers
+            means += self._mtp_loss.means
+        all_reduce(means, self.layout.everyone)
+        return {f"loss/{name}": float(mean) for name, mean in name_losses(means.cpu()).items()}
 
     def _fuses(self, loss: Loss) -> bool:
         """Return whether ``loss`` can be computed by the fused cross-entropy kernel."""
@@ -356,6 +370,7 @@ class ExampleModel(ParallelModel):
         """Run the pipeline schedule over microbatches, each given by its example indices in ``members``."""
         batches = self._microbatches([[examples[number] for number in numbers] for numbers in members])
         has_dropout = learn and self.role.lora is not None and self.role.lora.dropout > 0
+        mtp_targets = self._start_mtp(batches) if learn else []
 
         def forward(chunk: Transformer, received: Tensor | None, microbatch_index: int) -> Tensor:
             batch = batches[microbatch_index]
@@ -367,6 +382,15 @@ class ExampleModel(ParallelModel):
             chunk.take_own_losses()  # discard auxiliary losses, which are only for pretraining
             if not chunk.chunk.has_head:
                 return hidden
+            total = compute_loss(chunk, hidden, microbatch_index)
+            if not mtp_targets:
+                return total
+            assert self._mtp_loss is not None
+            targets = mtp_targets[microbatch_index]
+            return total + self.run_mtp(self._mtp_loss, hidden, targets, self._arguments(batch))
+
+        def compute_loss(chunk: Transformer, hidden: Tensor, microbatch_index: int) -> Tensor:
+            batch = batches[microbatch_index]
             if is_fused:  # the microbatch counts as one answer
                 local_loss = chunk.loss_of_rows(*self._scored(hidden, batch))
                 return loss(0, [-sum_out(local_loss, self.layout.cp).double()])
@@ -393,6 +417,18 @@ class ExampleModel(ParallelModel):
                 for chunk in self.chunks:
                     _set_token_keys(chunk, None)
 
+    def _start_mtp(self, batches: Sequence[Microbatch]) -> list[list[MTPTargets]]:
+        """Begin the MTP loss of a step, and return the targets by microbatch and depth.
+
+        The list is empty on a rank without MTP layers.
+        """
+        if not (self.config.num_mtp_layers and self.chunks[-1].chunk.has_head):
+            return []
+        depths = range(self.config.num_mtp_layers)
+        targets = [[batch.shift_targets(depth) for depth in depths] for batch in batches]
+        self._mtp_loss = MTPLoss.for_step(targets, self.layout, weight=self.role.mtp_weight)
+        return targets
+
     def _run_with_dropout(self, chunk: Transformer, inputs: Tensor, batch: Microbatch) -> Tensor:
         from tokenmill.alignment.dropout import hash_tokens  # deferred: dropout is rarely used
 
@@ -413,7 +449,8 @@ class ExampleModel(ParallelModel):
         fix = f"--set jobs.examples.config.max_tokens={self.config.learned_positions}"
         self.config.check_seq_len(max(lengths, default=0), where="an example", fix=fix)
         # Share a common prefix only on a CPU: a GPU's memory plan does not count the keys that this repeats.
-        shares_start = self.device.type == "cpu" and not is_off("cpu_kernels")
+        # MTP layers read the tokens that follow each position, so for them no prefix is common.
+        shares_start = self.device.type == "cpu" and not (is_off("cpu_kernels") or self.config.num_mtp_layers)
         packed_rows = [rows_of(part, self._packing, shares_start=shares_start) for part in parts]
         longest = [max(1, *(len(row.ids) for row in rows)) for rows in packed_rows]
         # Each microbatch has the shape [rows, length], with the length rounded up to a multiple of ``_unit``.

@@ -250,4 +250,5 @@ def _list_shown_metrics(names: Iterable[str]) -> list[str]:
     """Return the names of the metrics to show: the reward, its terms in ``names``, then the others."""
     trained = {name.removeprefix("heldout_") for name in names}
     terms = sorted(name for name in trained if name.startswith(TERM_PREFIX))
-    return list(dict.fromkeys(["reward", *terms, *METHOD_LABELS]))
+    mtp_losses = sorted(name for name in trained if name.startswith("loss/mtp_"))
+    return list(dict.fromkeys(["reward", *terms, *METHOD_LABELS, *mtp_losses]))

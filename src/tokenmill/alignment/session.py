@@ -27,7 +27,9 @@ from tokenmill.checkpoint.index import NEW_TOKENS_KEY, State
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.kernels.checking.fast_paths import job_scope
-from tokenmill.models.mtp_weights import without_mtp
+from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.continued import describe_new_mtp
+from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
@@ -118,7 +120,10 @@ class Session:
             IdentityError: the model has another tokenizer than the job.
             InputError: a language model was given in place of a reward model, or the other way round.
         """
-        source = without_mtp(tensor_files.open_pieces(pieces or self.task.inputs(name)))
+        stored = tensor_files.open_pieces(pieces or self.task.inputs(name))
+        source = with_mtp_depth(stored, role.mtp_depth, seed=self.options.seed)
+        if new_layers := describe_new_mtp(count_mtp_layers(stored.state), role.mtp_depth):
+            self.task.log.warning("%s", new_layers)
         sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)
         vocab_size = source.state.model["vocab_size"]
         has_same_tokenizer = sha256 == self.tokenizer.sha256
@@ -282,9 +287,7 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tu
     """
     input_names = [name for name, pieces in task.shard.inputs.items() if pieces]
     sizes = {
-        held.input: TransformerConfig(
-            **without_mtp(tensor_files.open_pieces(task.inputs(held.input))).state.model
-        )
+        held.input: TransformerConfig(**tensor_files.open_pieces(task.inputs(held.input)).state.model)
         for held in options.work(input_names).models
     }
     # the ranks share the files, of which there may be thousands

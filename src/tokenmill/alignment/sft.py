@@ -43,5 +43,6 @@ def run(config: OfflineConfig, task: Task) -> None:
     from tokenmill.alignment.session import open_session
     from tokenmill.alignment.weights import Role
 
+    policy = Role(mtp_depth=config.mtp_depth, mtp_weight=config.mtp_weight)
     with open_session(config, task) as session:
-        train(config, session, Offline(config, session, "conversations", Role(), objective, "SFT"))
+        train(config, session, Offline(config, session, "conversations", policy, objective, "SFT"))

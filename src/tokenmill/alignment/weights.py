@@ -25,6 +25,7 @@ from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
 from tokenmill.training.checkpointing.saving import local_buffers
 from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
+from tokenmill.training.shared_options import MTP_WEIGHT
 
 __all__ = ["Role", "merged_weights"]
 
@@ -45,6 +46,10 @@ class Role:
     """LoRA options, if adapters are trained instead of the model's weights."""
     temperature: float = 1.0
     """The temperature by which the logits are divided."""
+    mtp_depth: int = 0
+    """The number of MTP layers that the model has, and that its backward passes train."""
+    mtp_weight: float = MTP_WEIGHT
+    """The weight of the MTP loss."""
 
 
 class ScoreHead(nn.Module):

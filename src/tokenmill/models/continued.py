@@ -215,6 +215,7 @@ def check_tensors(
     Raises:
         ConfigError: a tensor is not in the model, is missing from the checkpoint, or has another shape.
     """
+    check_mtp_depth(start.num_mtp_layers, model.num_mtp_layers, where=where)
     num_kept_layers = min(start.num_layers, model.num_layers) if drop_layers else start.num_layers
     checkpoint_shapes = _tensor_shapes(start, num_kept_layers)
     model_shapes = _tensor_shapes(model, model.num_layers)
@@ -243,6 +244,27 @@ def check_tensors(
     )
 
 
+def check_mtp_depth(num_stored: int, depth: int, *, where: str) -> None:
+    """Raise ConfigError if a run would train some of a checkpoint's MTP layers, and lose the others."""
+    if 0 < depth < num_stored:
+        raise ConfigError(
+            "the model has more layers for multi-token prediction than the run would train",
+            where=where,
+            expected=f"mtp_depth {num_stored} or more, or 0 to keep the layers unchanged",
+            got=f"mtp_depth {depth}",
+            fix=f"--mtp-depth {num_stored}",
+        )
+
+
+def describe_new_mtp(num_stored: int, depth: int) -> str:
+    """Return a sentence on the MTP layers that a run adds to its checkpoint, or "" if it adds none."""
+    if depth <= num_stored:
+        return ""
+    if not num_stored:
+        return "the model has no layers for multi-token prediction, so they are initialized randomly"
+    return f"the model has only {num_stored} of {depth} MTP layers, so the others are initialized randomly"
+
+
 def refuse_state_of_weights(where: str, prefix: str) -> ConfigError:
     """Return the error for ``start: state`` with a checkpoint that no pretraining run wrote."""
     return ConfigError(
@@ -255,8 +277,11 @@ def refuse_state_of_weights(where: str, prefix: str) -> ConfigError:
 
 
 def _tensor_shapes(model: TransformerConfig, num_layers: int) -> dict[str, tuple[int, ...]]:
-    """Return the shape of each tensor of an unsharded model with its first ``num_layers`` blocks."""
-    ends = end_pieces(model, tp=1, has_embedding=True, has_head=True)
+    """Return the shape of each tensor of an unsharded model with its first ``num_layers`` blocks.
+
+    MTP layers are left out, since a run may add them, or carry them along without training them.
+    """
+    ends = end_pieces(dataclasses.replace(model, num_mtp_layers=0), tp=1, has_embedding=True, has_head=True)
     shapes = {piece.name: tuple(piece.shape) for piece in ends if not piece.is_tied}
     for layer in range(num_layers):
         pieces = block_pieces(model, layer, tp=1, ep=1)

@@ -107,7 +107,11 @@ def _predict_derived(origin: InputOrigin, model: KnownModel) -> KnownModel:
     if role in _TUNING_ROLES:
         # A fine-tuned checkpoint records the tokenizer of its job, even if the base model recorded none.
         tokenizer = tokenizer_at(origin.inputs.get("tokenizer")) or model.tokenizer
-        return replace(model, tokenizer=tokenizer, has_new_tokens=False)
+        # MTP layers remain part of the model only if the job trains them. Otherwise they are carried.
+        sizes = {key: value for key, value in model.sizes.items() if key != "num_mtp_layers"}
+        if depth := origin.option("mtp_depth", 0):
+            sizes["num_mtp_layers"] = depth
+        return replace(model, sizes=sizes, tokenizer=tokenizer, has_new_tokens=False)
     if role == "average":
         # Without ``config_from``, an average takes its context length from whichever model was trained
         # longest, which is not known yet.

@@ -23,7 +23,7 @@ from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import plain
-from tokenmill.models.mtp_weights import match_mtp
+from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.starts import TrainingStart, record_start
@@ -213,7 +213,9 @@ class TrainingState:
     def _open_input(self, pieces: Sequence[Piece]) -> Checkpoint:
         """Open the input ``checkpoint``, whose MTP layers are parameters only if this run trains them."""
         opened = tensor_files.open_pieces(pieces)
-        return opened if self._config.start == "state" else match_mtp(opened, self.identity.model)
+        if self._config.start == "state":
+            return opened
+        return with_mtp_depth(opened, self._data.model.num_mtp_layers, seed=self._config.seed)
 
     def _record_start(self, step: int, url: str) -> int:
         """Record the step, checkpoint URL and data order with which this job starts, and return the step."""

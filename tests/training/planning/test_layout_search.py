@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 from tools.compare.plan.measure import Setting, compare
-from tools.lib.parity_runs import MODELS, TWO_RANKS
+from tools.lib.parity_runs import MODELS, MTP_MODELS, TWO_RANKS
 from tools.lib.ranks import pool, succeeded
 
 from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate
@@ -89,11 +89,13 @@ ONE_RANK: list[tuple[str, str, Recompute]] = [
     ("delta net", "float32", "none"),
     ("delta net", "bfloat16", "none"),
     ("delta net", "float32", "selective"),
+    ("mtp tied", "float32", "none"),
+    ("mtp hybrid", "float32", "full"),
 ]
 
 
 def assert_near(model: str, parallel: ParallelConfig, mesh: Mesh, dtype: str = "float32") -> None:
-    setting = Setting(model=MODELS[model], parallel=parallel, dtype=dtype)
+    setting = Setting(model=(MODELS | MTP_MODELS)[model], parallel=parallel, dtype=dtype)
     if mesh.world_size == 1:
         world = World(rank=0, mesh=mesh, device=torch.device("cpu"), store=None, timeout_seconds=1)
         found = [compare(world, setting)]
@@ -133,6 +135,10 @@ def test_memory_estimate_matches_measured_memory_on_one_rank(
         ("llama tied", "cp-zigzag"),
         ("delta net", "cp-zigzag"),
         ("delta net", "tp+sp"),
+        ("mtp tied", "tp+sp"),
+        ("mtp hybrid", "ep"),
+        ("mtp hybrid", "fsdp"),
+        ("mtp hybrid", "pp-1f1b"),
     ],
 )
 def test_memory_estimate_matches_measured_memory_on_two_ranks(model: str, layout: str) -> None:

@@ -14,6 +14,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.training.loader import Batch
+from tokenmill.training.mtp_loss import MTPLoss
 from tokenmill.training.optimization.optimizer import AdamW
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
@@ -77,8 +78,15 @@ def _result(model: ParallelModel, chunk: Transformer, batch: Batch) -> Tensor:
     if not chunk.chunk.has_embedding:
         seeded = torch.Generator().manual_seed(0)
         inputs = torch.randn(boundary.shape, generator=seeded).to(boundary.dtype).requires_grad_()
-    hidden: Tensor = chunk(inputs, **model.options(len(batch.inputs)))
-    return chunk.loss(hidden, batch.labels) if chunk.chunk.has_head else hidden
+    options = model.options(len(batch.inputs))
+    hidden: Tensor = chunk(inputs, **options)
+    if not chunk.chunk.has_head:
+        return hidden
+    loss = chunk.loss(hidden, batch.labels)
+    if not batch.mtp_targets:
+        return loss
+    mtp_loss = MTPLoss.for_step([batch.mtp_targets], model.layout, weight=model.mtp_weight)
+    return loss + model.run_mtp(mtp_loss, hidden, batch.mtp_targets, options)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,10 +3,13 @@
 Alignment jobs register ``check_alignment`` as their checker, so that planning a run reports these problems.
 """
 
+from dataclasses import replace
+
 from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfig, check_cut_prompts
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
+from tokenmill.models.continued import check_mtp_depth
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
@@ -28,6 +31,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         InputError: the job's rewards cannot read the first rows.
     """
     _check_whole_models(config, request)
+    _check_mtp(config, request)
     examples = request.origins.get("examples")
     if examples and examples.role.name == "examples" and examples.option("max_prompt_tokens", 0):
         check_cut_prompts(config, request.job)
@@ -74,6 +78,16 @@ def _check_whole_models(config: object, request: EstimateRequest) -> None:
         if sizes is not None and sizes.is_whole:
             with naming_job(request.job):
                 check(config.parallel, sizes, seq_len=1, num_microbatches=())
+
+
+def _check_mtp(config: object, request: EstimateRequest) -> None:
+    """Reject multi-token prediction for a model that cannot have it, or that has more MTP layers."""
+    if not isinstance(config, OfflineConfig) or not config.mtp_depth:
+        return
+    if sizes := config_at(request.origins.get("checkpoint")):
+        with naming_job(request.job):
+            check_mtp_depth(sizes.num_mtp_layers, config.mtp_depth, where="mtp_depth")
+            replace(sizes, num_mtp_layers=config.mtp_depth)  # the new config checks itself
 
 
 def _check_batch(config: object) -> list[str]:

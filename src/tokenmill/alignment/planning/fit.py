@@ -110,7 +110,7 @@ def setup_of(
         work = replace(work, num_learnt=count, num_scored=max(work.num_scored, count))
     return Setup(
         work=work,
-        sizes=sizes,
+        sizes={name: replace(model, num_mtp_layers=work.mtp_depth) for name, model in sizes.items()},
         max_tokens=max_tokens,
         world_size=world_size,
         is_gpu=is_gpu,
@@ -258,7 +258,7 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
     # LoRA, and then QLoRA.
     adapted = asked
     lora = []
-    if work.num_learnt and not work.lora_rank:
+    if work.num_learnt and not work.lora_rank and not work.mtp_depth:
         models = tuple(held for held in work.models if not held.can_offload or held.input != "checkpoint")
         adapted = replace(asked, work=replace(work, lora_rank=16, models=models))
         lora = [f"{prefix}lora.rank=16"]

@@ -429,6 +429,8 @@ class _Stage:
         """Yield the bytes beyond the model states at each moment that may be the peak of an update."""
         blocks = [self._blocks(chunk) for chunk in self._chunks]
         head = self._head(self.layout)
+        mtp = self.layout.mtp_bytes()
+        head = replace(head, kept=head.kept + mtp.kept, backward=max(head.backward, mtp.backward))
         for num_in_flight, kind, chunk_index in schedule_states(self.layout.schedule, self._rank):
             chunk = self._chunks[chunk_index]
             kept, recomputed, working = blocks[chunk_index]

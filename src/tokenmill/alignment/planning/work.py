@@ -63,5 +63,7 @@ class Work:
     """The modules that are trained in full, as in ``LoraConfig.modules_to_save``."""
     has_fused_loss: bool = False
     """Whether all tokens have the same weight, so that a GPU can use the fused loss of pretraining."""
+    mtp_depth: int = 0
+    """Number of MTP layers that are trained. A job that trains none does not load any."""
     offloads: tuple[bool, ...] = (False,)
     """The values of the job's option ``offload`` that the memory planner may choose from."""

@@ -89,6 +89,14 @@ class DpoConfig(OfflineConfig):
                 got=str(self.batch_sequences),
                 fix="--set jobs.JOB.config.batch_sequences=0; to size batches in tokens, use batch_tokens",
             )
+        if self.mtp_depth:
+            raise ConfigError(
+                "only pretraining and SFT train multi-token prediction",
+                where="mtp_depth",
+                expected="0, which keeps the model's MTP layers unchanged",
+                got=str(self.mtp_depth),
+                fix="--set jobs.JOB.config.mtp_depth=0",
+            )
         if not isinstance(self.loss, str):
             probe_loss(self.loss)
         if self.label_smoothing and not (

@@ -246,11 +246,13 @@ def build_policy_engine(policy: ExampleModel) -> Engine:
     [chunk] = policy.chunks
     layout = replace(policy.layout, cp=alone(policy.device), sequence_parallel=False)
     with torch.device("meta"):
-        view = Transformer(policy.config, layout, chunk.chunk)
+        view = Transformer(replace(policy.config, num_mtp_layers=0), layout, chunk.chunk)
     if chunk.head is None:
         view.head = None
     fill_buffers(view, policy.device)
-    view.load_state_dict({name: values for name, values, _ in merged_weights(chunk)}, assign=True)
+    # Sampling does not use the MTP layers that SFT may train, or their copy of the embedding.
+    weights = {name: values for name, values, _ in merged_weights(chunk) if not name.startswith("mtp")}
+    view.load_state_dict(weights, assign=True)
     return _build_engine(view)
 
 

@@ -163,13 +163,13 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     "mtp-depth": StandardOption(
         "N",
         "Layers of multi-token prediction to train, in pretraining or SFT.",
-        "training:mtp_depth",
+        "pretraining:mtp_depth sft:mtp_depth",
         "mtp-num-layers",
     ),
     "mtp-weight": StandardOption(
         "WEIGHT",
         "Weight of the loss of multi-token prediction.",
-        "training:mtp_weight",
+        "pretraining:mtp_weight sft:mtp_weight",
         "mtp-loss-scaling-factor",
     ),
     "seed": StandardOption("N", "Random seed for training.", "training:seed"),
@@ -459,6 +459,8 @@ _ADVICE = {
     "--time HH:MM:SS is SLURM's time limit",
     "lora lora-rank lora-alpha lora-dropout qlora": "LoRA is for fine-tuning: tokenmill run sft "
     "--model MODEL --data ROWS --lora",
+    "mtp-depth mtp-weight": "only pretraining and SFT train multi-token prediction; other jobs keep a "
+    "model's MTP layers unchanged",
     "model": "to train an existing model on text: tokenmill run continue-pretraining --model MODEL "
     "--data TEXTS; to take only its tokenizer: --tokenizer MODEL",
     "suite": "after the run: tokenmill evaluate RUN --suite NAME",

@@ -12,10 +12,12 @@ from tokenmill.checkpoint.index import NEW_TOKENS_KEY
 from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
+from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.continued import (
     check_tensors,
     continued_model,
     describe_changes,
+    describe_new_mtp,
     refuse_state_of_weights,
 )
 from tokenmill.models.huggingface.convert import shapes_of
@@ -76,6 +78,8 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         model = continued_model(input_model, state.context_len, plain(config))
         if config.start == "weights":  # a branch must have the very same model, which the checkpointer checks
             check_tensors(input_model, model, drop_layers=config.drop_layers, where=opened.url, prefix=prefix)
+        if new_layers := describe_new_mtp(count_mtp_layers(state), model.num_mtp_layers):
+            task.log.warning("%s", new_layers)
         changes = describe_changes(input_model, model)
         has_new_tokens = NEW_TOKENS_KEY in state.extra
     sha256 = state.extra.get("tokenizer_sha256", "")
