@@ -84,6 +84,7 @@ _SIZES: Mapping[str, tuple[str, int, int, int, dict[str, Any]]] = {
     ),
 }
 """Name -> preset, ranks, the rank that is measured, tokens of a sequence, options."""
+_WITH_MTP = {"model": replace(preset("llama-8b", _VOCAB_SIZE), num_mtp_layers=1)}
 _VARIANTS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "without Triton, 8B on 8, parameters": ("8B on 8, parameters", {"is_fused": False}),
     "without Triton, 8B on 8, selective": ("8B on 8, gradients, selective", {"is_fused": False}),
@@ -92,6 +93,9 @@ _VARIANTS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "plain mode, 8B on 16, tp 2": ("8B on 16, tp 2, selective", {"is_plain": True}),
     "Muon, 8B on 8, parameters": ("8B on 8, parameters", {"optimizer": "muon"}),
     "Muon, 8B on 8, selective": ("8B on 8, gradients, selective", {"optimizer": "muon"}),
+    "MTP, 8B on 8, parameters": ("8B on 8, parameters", _WITH_MTP),
+    "MTP, 8B on 8, selective": ("8B on 8, gradients, selective", _WITH_MTP),
+    "MTP, 8B on 16, pp 2, last": ("8B on 16, pp 2, last", _WITH_MTP),
 }
 """Name -> one of ``_SIZES``, and changes to its layout."""
 

@@ -147,7 +147,7 @@ def check_training(
 
     # 3. With the input `size`, another job will choose the model, so only its custom layers can be checked.
     if SIZE in origins and SIZE not in data_inputs:
-        warnings += _describe_chosen_rate(config, prefix)
+        warnings += _describe_chosen_rate(config, prefix) + _describe_unbudgeted_mtp(config)
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or changed_model(PRESETS[TrainerConfig.preset], {"model_changes": layers})
         return Findings(warnings=warnings + _check_custom_layers(config, model))
@@ -228,6 +228,16 @@ def _describe_chosen_rate(config: TrainerConfig, prefix: str) -> tuple[str, ...]
             f"--sweep {prefix}.schedule.peak_learning_rate=0.003,0.01,0.03",
         )
     return ()
+
+
+def _describe_unbudgeted_mtp(config: TrainerConfig) -> tuple[str, ...]:
+    """Return a warning if MTP layers are added to a model that the input ``size`` chooses."""
+    if not config.mtp_depth:
+        return ()
+    return (
+        "the input `size` chooses the model and the steps for a run without multi-token prediction, so "
+        "training will need more time and memory than its budget",
+    )
 
 
 def _describe_long_sequences(start: KnownModel, seq_len: int, prefix: str) -> tuple[str, ...]:
