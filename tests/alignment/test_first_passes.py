@@ -68,15 +68,15 @@ def test_scoring_job_detects_faulty_kernel_even_with_little_memory(small, tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["sft", "qlora", "dpo"])
+@pytest.mark.parametrize("method", ["sft", "qlora", "dpo", "mtp"])
 @pytest.mark.parametrize("layout", ["dp+zero1", "fsdp", "tp+sp", "pp-1f1b", "cp-zigzag"])
 def test_first_step_check_passes_in_every_parallel_layout_without_changing_gradients(
     method, layout, small, tmp_path
 ):
-    module, kind, config = METHODS[method]
+    module, kind, config = ("sft", "conversations", {"mtp_depth": 1}) if method == "mtp" else METHODS[method]
     case = TWO_RANKS[layout]
     config = config | OPTIONS | {"parallel": values.plain(case.parallel), "microbatch_tokens": 16}
-    if method == "sft":  # a data parallel rank then has no example
+    if method in ("sft", "mtp"):  # a data parallel rank then has no example
         config["batch_size"] = 1
     checked, other = (
         succeeded(

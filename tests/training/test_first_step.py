@@ -289,12 +289,13 @@ def test_kernel_check_passes_in_every_parallel_layout(layout):
     assert verdict.outcome == "passed"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("layout", ["fsdp", "pp-1f1b"])
-def test_kernel_check_passes_with_mtp(layout):
+@pytest.mark.not_quick
+@pytest.mark.slow_except("pp-1f1b-none")
+@pytest.mark.parametrize(("layout", "fault"), [("fsdp", "none"), ("pp-1f1b", "none"), ("tp", "backward")])
+def test_kernel_check_with_mtp_passes_or_blames_the_faulty_kernel(layout, fault):
     case = LAYOUTS[layout]
-    results = pool(2).run(check_layout, "mtp hybrid", case.parallel, "none", mesh=case.mesh)
-    assert {verdict.outcome for verdict in succeeded(results)} == {"passed"}
+    [verdict] = set(succeeded(pool(2).run(check_layout, "mtp hybrid", case.parallel, fault, mesh=case.mesh)))
+    assert (verdict.outcome, verdict.off) == (("passed", ()) if fault == "none" else ("faulty", ("swiglu",)))
 
 
 @pytest.mark.slow

@@ -26,9 +26,10 @@ from tokenmill.executors.planning.shrinking import (
     lower_limit,
 )
 from tokenmill.run_folder.jobs.ports import Ports
+from tokenmill.training.mtp_options import MTP_WEIGHT, check_mtp_weight
 from tokenmill.training.option_effects import execution, fixed, learning, measurement
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
-from tokenmill.training.shared_options import MTP_WEIGHT, ComputeOptions, LoopOptions, check_mtp_weight
+from tokenmill.training.shared_options import ComputeOptions, LoopOptions
 
 __all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
 

@@ -130,6 +130,7 @@ class ExampleModel(ParallelModel):
         self._packing, self._unit = packing_of(config, parallel)
         check(parallel, config, seq_len=self._unit, num_microbatches=())
         super().__init__(config, world, parallel, microbatch_size=1, seq_len=self._unit, dtype=dtype)
+        self.mtp_weight = role.mtp_weight
         self._parts = [model.chunk for model in self.chunks]
         if self.chunks[0].tied and self.chunks[0].head is None:
             self.buckets[0].tied = None
@@ -426,7 +427,7 @@ class ExampleModel(ParallelModel):
             return []
         depths = range(self.config.num_mtp_layers)
         targets = [[batch.shift_targets(depth) for depth in depths] for batch in batches]
-        self._mtp_loss = MTPLoss.for_step(targets, self.layout, weight=self.role.mtp_weight)
+        self._mtp_loss = MTPLoss.for_step(targets, self.layout, weight=self.mtp_weight)
         return targets
 
     def _run_with_dropout(self, chunk: Transformer, inputs: Tensor, batch: Microbatch) -> Tensor:

@@ -25,7 +25,7 @@ from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
 from tokenmill.training.checkpointing.saving import local_buffers
 from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
-from tokenmill.training.shared_options import MTP_WEIGHT
+from tokenmill.training.mtp_options import MTP_WEIGHT
 
 __all__ = ["Role", "merged_weights"]
 

@@ -61,9 +61,9 @@ from tokenmill.parallel.unit_passes import CallPasses, UnitPasses
 from tokenmill.training.document_masks import attend_within_documents
 from tokenmill.training.loader import Batch, MTPTargets
 from tokenmill.training.mtp_loss import MTPLoss, name_losses, shift_targets
+from tokenmill.training.mtp_options import MTP_WEIGHT
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner, only_for
-from tokenmill.training.shared_options import MTP_WEIGHT
 from tokenmill.training.torch_setup import allow_varying_sizes, check_compiler, skip_triton_hash
 
 __all__ = ["ParallelModel"]
@@ -158,7 +158,7 @@ class ParallelModel:
 
         # Set up recomputation, weight gathering and gradient reduction.
         self._through = self._build_block_wrapper()
-        self._mtp_through = self._through  # only recomputes, since MTP blocks are gathered with the head
+        self._mtp_through = self._through  # never gathers, since MTP blocks are gathered with the head
         self._calls: dict[ShardedWeights, CallPasses] = {}
         self._resident = [self._build_resident_weights(chunk) for chunk in self.chunks]
         self.buckets = [
@@ -290,11 +290,11 @@ class ParallelModel:
         """Call every transformer block through ``wrapper`` within the ``with`` block.
 
         The first argument of ``wrapper`` is the usual ``BlockWrapper``, or None if there is none. With
-        ``recomputes`` it is the ``BlockWrapper`` for full recomputation. MTP blocks are not wrapped.
+        ``recomputes`` it is the ``BlockWrapper`` for full recomputation.
         """
         before = self._through
-        self._mtp_through = block_runner("full") if recomputes else before
-        self._through = functools.partial(wrapper, self._mtp_through)
+        self._through = functools.partial(wrapper, block_runner("full") if recomputes else before)
+        self._mtp_through = self._through
         try:
             yield
         finally:

@@ -10,7 +10,6 @@ from typing import Any, Literal, Self
 
 from tokenmill.checkpoint.index import NUM_KEPT_CHECKPOINTS
 from tokenmill.config.values import added, changed, check_range, plain
-from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_STEPS
 from tokenmill.run_folder.jobs.tracking import TrackerKind
@@ -19,21 +18,6 @@ from tokenmill.training.option_effects import execution, fixed, learning, list_e
 from tokenmill.training.parallel_config import ParallelConfig
 
 __all__: list[str] = []
-
-MTP_WEIGHT = 0.1
-"""Default weight of the loss of multi-token prediction, as in Megatron-LM and Nemotron 3."""
-
-
-def check_mtp_weight(weight: float, depth: int) -> None:
-    """Raise ConfigError if the weight of the MTP loss is set although no MTP layer is trained."""
-    if weight != MTP_WEIGHT and not depth:
-        raise ConfigError(
-            "mtp_weight is set, but multi-token prediction is off",
-            where="mtp_weight",
-            expected="mtp_depth 1 or more",
-            got=f"mtp_weight {weight:g} without MTP layers",
-            fix="--mtp-depth 1",
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,13 +19,14 @@ from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS, SMOKE_SEQ_LE
 from tokenmill.models.continued import model_pins
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.custom.interfaces import CustomCallback, CustomLoss
+from tokenmill.training.mtp_options import MTP_WEIGHT, check_mtp_weight
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.option_effects import execution, fixed, list_execution_options, measurement
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule, ScheduleConfig
 from tokenmill.training.schedules.mixture import Share, mixture_stages
-from tokenmill.training.shared_options import MTP_WEIGHT, LoopOptions, check_mtp_weight
+from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.shrinking import ModelChoice, choose_tiny_model, count_smoke_steps
 
 __all__ = [

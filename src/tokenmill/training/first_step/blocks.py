@@ -69,6 +69,8 @@ class BlockWatcher:
 
     def __init__(self, model: ParallelModel, sketches: Sketches, tape: Tape, noise_seed: int) -> None:
         self._layers = {block: int(key) for chunk in model.chunks for key, block in chunk.layers.items()}
+        for depth, layer in enumerate(model.config.mtp_layers if model.chunks[-1].chunk.has_head else ()):
+            self._layers[model.chunks[-1].get_submodule(f"mtp.{depth}.block")] = layer
         self._config = model.config
         self._sketches = sketches
         self._tape = tape
@@ -83,10 +85,11 @@ class BlockWatcher:
         """Run and watch one block. This is the wrapper for ``ParallelModel.wrapping_blocks``."""
         layer = self._layers[block]
         name = self._name_call(layer)
-        if layer == 0:
+        follows_no_block = layer == 0 or layer in self._config.mtp_layers
+        if follows_no_block:
             self._watch_gradient(f"the input of {name}", x_bph)
         if self._seed:
-            if layer == 0:  # the inputs of later blocks get their noise in `_exchange`
+            if follows_no_block:  # the inputs of other blocks get their noise in `_exchange`
                 x_bph = self._disturb(x_bph, name)
             # Disturb the RoPE tables too. Queries and keys with large biases hardly change with the input,
             # but are still rounded.
@@ -111,6 +114,8 @@ class BlockWatcher:
 
     def _name_call(self, layer: int) -> str:
         """Return a name for this call of a block, which is the same for every copy of the microbatch."""
+        if layer in self._config.mtp_layers:
+            return f"MTP block {layer - self._config.num_layers}"
         # The last block's gradient comes from the final norm alone, so its own name gives it its own limits.
         name = "the last block" if 0 < layer == self._config.num_layers - 1 else f"block {layer}"
         call_index = self._num_calls[layer]

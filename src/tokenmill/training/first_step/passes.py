@@ -52,6 +52,8 @@ class CheckWorkload:
         positions = self.num_tokens // (model.layout.tp.size if model.layout.sequence_parallel else 1)
         # One tensor per block and two for the ends of the model, and as many gradients if it learns.
         num_tensors = (2 + sum(len(chunk.layers) for chunk in model.chunks)) * (2 if self.learns else 1)
+        if self.learns and model.chunks[-1].chunk.has_head:  # an MTP block's output, and two gradients
+            num_tensors += 3 * model.config.num_mtp_layers
         return num_tensors * positions * model.config.hidden_size * model.dtype.itemsize
 
 
@@ -136,6 +138,7 @@ def run_pass(
     watcher = BlockWatcher(model, sketches, tape, noise_seed)
     last = model.chunks[-1]
     with (
+        _adding_mtp_copies(model, count),
         model.wrapping_blocks(watcher.run_block, recomputes=recomputes),
         last.register_forward_hook(watcher.watch_head) if last.chunk.has_head else contextlib.nullcontext(),
     ):
@@ -149,6 +152,20 @@ def run_pass(
         with turned_off(FAST_PATHS):
             model.share_update()
     return sketches
+
+
+@contextlib.contextmanager
+def _adding_mtp_copies(model: ParallelModel, count: int) -> Iterator[None]:
+    """Make the MTP gradients of ``count`` copies of a microbatch add up, as those of the main loss do.
+
+    The MTP loss is a mean over all microbatches of a step, so its weight is multiplied by their number.
+    """
+    weight = model.mtp_weight
+    model.mtp_weight = count * weight
+    try:
+        yield
+    finally:
+        model.mtp_weight = weight
 
 
 def _forget_foreign_rows(model: ParallelModel) -> bool:

@@ -138,6 +138,8 @@ class TrainingLayout:
         num_layers = sum(chunk.end_layer - chunk.first_layer for chunk in self.chunks(rank))
         # One tensor per block and two for the ends of the model, and as many gradients if it learns.
         num_tensors = (2 + num_layers) * (2 if learns else 1)
+        if learns and rank == self.parallel.pp - 1:  # an MTP block's output, and two gradients
+            num_tensors += 3 * self.model.num_mtp_layers
         return math.ceil(num_tensors * num_values * bytes_of(self.dtype) / MAX_TAPE_SHARE)
 
     @property
