@@ -14,6 +14,7 @@ from tools.lib.alignment_jobs import files, run_job, write_model
 
 from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import TrainingError
+from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 
@@ -65,8 +66,8 @@ def test_multimodal_model_adapter_uses_transformers_names_and_merges_only_text_d
     )
     torch.testing.assert_close(*(open_pieces(each["checkpoint"]).tensors() for each in (merged, trained)))
     assert "only the text decoder is merged" in caplog.text
-    # A merged model is exported as a text-only one, so an adapter of it must have those names.
-    assert "is_multimodal" not in open_pieces(merged["checkpoint"]).state.extra
+    # A merged model is exported with its encoder, so an adapter of it must have the multimodal names too.
+    assert is_multimodal_decoder(open_pieces(merged["checkpoint"]).state)
 
 
 @pytest.fixture

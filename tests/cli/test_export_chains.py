@@ -116,11 +116,15 @@ def test_fine_tuned_vision_language_model_is_exported_with_its_processor(has_old
 
 
 @pytest.mark.not_quick
-def test_training_and_export_warn_that_the_image_encoder_is_dropped():
+def test_built_in_family_is_exported_with_its_image_encoder_unless_the_format_cannot_hold_it():
     publish_gemma()
-    assert "will lack the image or audio encoders" in tune("gemma", "Second")
-    assert "warning: The export is a text model" in tokenmill("export", "run", "out")
-    assert "It reads only text" in Path("out/README.md").read_text()
-    assert not list(Path("out").glob("*processor*"))
+    assert "encoders" not in tune("gemma", "Second")
+    assert "warning" not in tokenmill("export", "run", "whole")
+    model, info = transformers.AutoModelForImageTextToText.from_pretrained("whole", output_loading_info=True)
+    assert not info["missing_keys"] | info["unexpected_keys"]
+    assert model(**encode_image("whole")).logits.isfinite().all()
+    assert "leaves out the vision encoder" in " ".join(
+        tokenmill("export", "run", "out.gguf", "--dtype", "float32").split()
+    )
     tokenmill("export", "run", "adapter", "--format", "adapter")
     encode_image("adapter")

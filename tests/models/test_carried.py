@@ -4,12 +4,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 import transformers
 from published_mtp import (
     MTP_BLOCK,
     NUM_LAYERS,
     assert_same_bits,
+    build_multimodal,
     load_in_transformers,
     publish,
     read_config,
@@ -18,6 +20,8 @@ from published_mtp import (
     write_folder,
 )
 from tools.lib import alignment_jobs as jobs
+from training_programs import changed, write_tokens
+from training_runs import one, two
 
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import read_index
@@ -83,11 +87,11 @@ def build(checkpoint):
 
 def assert_same_logits(theirs, checkpoint):
     engine = Engine.from_checkpoint(checkpoint, EngineConfig(device="cpu", dtype="float32"))
-    assert not [name for name in engine.model.state_dict() if name.startswith("mtp")]
+    assert not [name for name in engine.model.state_dict() if name.startswith("mtp") or ".visual." in name]
     torch.testing.assert_close(engine.model.logits(engine.model(IDS)), theirs(IDS).logits, rtol=0, atol=1e-4)
 
 
-@pytest.mark.slow_except("glm-auto-full", "qwen-auto-lora", "glm-transformers-lora")
+@pytest.mark.slow_except("glm-auto-full", "qwen-auto-lora", "qwen-transformers-full")
 @pytest.mark.parametrize("options", [{}, LORA, {"dtype": "bfloat16"}], ids=["full", "lora", "bfloat16"])
 @pytest.mark.parametrize("implementation", ["auto", "transformers"])
 @pytest.mark.parametrize("case", ["glm", "deepseek", "qwen", "qwen_moe"])
@@ -205,6 +209,82 @@ def test_adapter_merge_and_average_keep_the_carried_tensors(in_place, published,
     for name, model in {"merged": merged, "mean": base | mean}.items():
         export(tmp_path / f"{name}-out", model)
         assert_same_bits(select_untrained(read_tensors(tmp_path / f"{name}-out")), untrained)
+
+
+@pytest.mark.slow
+def test_adapter_on_the_encoder_is_merged_if_transformers_runs_the_model(published, tmp_path):
+    expected = published("qwen")
+    base = run_import(tmp_path, implementation="transformers")
+    adapter = tune(tmp_path, base, lora={"rank": 2, "alpha": 2, "merge": False})["adapter"]
+    module = "model.visual.blocks.0.attn.proj"
+    factors = {"lora_A": torch.ones(2, 16), "lora_B": torch.ones(16, 2)}
+    tensors = safetensors.torch.load(Path(adapter[0].url).read_bytes())
+    tensors |= {f"base_model.model.{module}.{name}.weight": value for name, value in factors.items()}
+    Path(adapter[0].url).write_bytes(safetensors.torch.save(tensors))
+    merged = jobs.run_job(
+        "tokenmill.alignment.adapters.run_merge", {}, tmp_path / "merge", adapter=adapter, **base
+    )
+    export(tmp_path / "out", merged)
+    expected[f"{module}.weight"] = expected[f"{module}.weight"].float() + 2
+    exported = select_untrained(read_tensors(tmp_path / "out"))
+    torch.testing.assert_close(exported, expected, rtol=0, atol=0, check_dtype=False)
+    inputs = {"first": base["checkpoint"], "second": merged["checkpoint"]}
+    mean = jobs.run_job(f"{ENTRIES}.average.run", {"inputs": list(inputs)}, tmp_path / "mean", **inputs)
+    torch.testing.assert_close(
+        open_model(mean).read(f"model.other.{module}.weight"), expected[f"{module}.weight"] - 1
+    )
+
+
+@pytest.mark.slow_except("mistral3")
+@pytest.mark.parametrize("name", ["mistral3", "gemma3", "gemma4", "qwen2_5_vl", "qwen3_vl"])
+def test_multimodal_family_is_exported_with_its_published_tensors_and_class(name, tmp_path):
+    theirs = build_multimodal(name)
+    theirs.save_pretrained(tmp_path / "published")
+    imported = run_import(tmp_path)
+    assert not open_model(imported).state.model["transformers"]
+    export_model(ModelExportConfig(), open_model(imported), None, str(tmp_path / "out"))
+    assert_same_bits(read_tensors(tmp_path / "out"), read_tensors(tmp_path / "published"))
+    loaded = load_in_transformers(tmp_path / "out")
+    assert type(loaded) is type(theirs)
+    torch.testing.assert_close(loaded(IDS).logits, theirs.eval()(IDS).logits)
+
+
+def test_continued_pretraining_carries_the_block_through_pruning_and_another_layout(published, tmp_path):
+    untrained = published("glm")
+    (tmp_path / "published/tokenizer.json").unlink()
+    imported = run_import(tmp_path)
+    inputs = {"tokens": [write_tokens(tmp_path / "train.tokens", seed=0)]}
+    inputs["checkpoint"] = [piece.url for piece in imported["checkpoint"]]
+    config = changed(model=None, keep_checkpoints=1, keep_initial=True, heldout_every_steps=0)
+    two(tmp_path / "job", inputs, config, rank0=2)
+    (tmp_path / "published/model.safetensors").unlink()
+    one(tmp_path / "job", inputs, config)
+    assert tensor_files.list_steps(str(tmp_path / "job/progress")) == [6]
+    for name in ("initial", "step-000006"):
+        saved = tensor_files.open_folder(str(tmp_path / "job/progress" / name))
+        export_model(ModelExportConfig(dtype="float32"), saved, None, str(tmp_path / name))
+        assert_same_bits(select_untrained(read_tensors(tmp_path / name)), untrained)
+
+
+def test_block_is_renumbered_if_the_decoder_has_another_number_of_blocks(published, tmp_path):
+    untrained = published("glm")
+    (tmp_path / "published/tokenizer.json").unlink()
+    source = open_model(run_import(tmp_path))
+    # Doubling the last block changes the number of blocks, and leaves the MTP block its experts.
+    weights = {f"model.{name}": value for name, value in source.tensors().items()}
+    weights |= {
+        name.replace("layers.1.", "layers.2."): value.clone()
+        for name, value in weights.items()
+        if "layers.1." in name
+    }
+    state = replace(source.state, model={**source.state.model, "num_layers": NUM_LAYERS + 1})
+    longer = write_checkpoint(str(tmp_path / "longer"), weights.items(), state, 10**9, carried_from=source)
+    export_model(ModelExportConfig(), longer, None, str(tmp_path / "out"))
+    exported = read_tensors(tmp_path / "out")
+    assert_same_bits(
+        {name: exported[name.replace("layers.2.", "layers.3.")] for name in untrained}, untrained
+    )
+    assert_same_bits(with_mtp(longer).tensors("model.mtp."), with_mtp(source).tensors("model.mtp."))
 
 
 def test_average_with_a_model_whose_block_is_carried_keeps_one_block(tmp_path):

@@ -60,8 +60,7 @@ def publish(folder: Path, case: str, tokenizer: Path) -> dict[str, torch.Tensor]
 
     transformers saves a model with one more block, which then becomes the MTP block.
     """
-    if Version(transformers.__version__) < Version("5.23"):
-        pytest.skip("this transformers has no multi-token prediction")
+    _require_recent_transformers()
     vocab_size = len(transformers.PreTrainedTokenizerFast(tokenizer_file=str(tokenizer)))
     torch.manual_seed(0)
     model = _build(case, vocab_size, NUM_LAYERS + 1)
@@ -104,6 +103,30 @@ def _build(case, vocab_size, num_layers):
     sizes["layer_types"] = ["linear_attention"] + ["full_attention"] * (num_layers - 1)
     config = config_class(text_config=sizes, vision_config=VISION | {"out_hidden_size": 32})
     return transformers.AutoModelForImageTextToText.from_config(config)
+
+
+def build_multimodal(name):
+    """Return a model with a vision encoder and without MTP, by its ``model_type``."""
+    _require_recent_transformers()
+    text = {**SIZES, "vocab_size": 61, "num_hidden_layers": 2, "head_dim": 8}
+    vision = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    if name.startswith("qwen"):
+        text["rope_parameters"] = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 1, 1]}
+        vision = VISION | {"out_hidden_size": 32}
+    elif name == "gemma4":
+        text |= {"global_head_dim": 8, "hidden_size_per_layer_input": 4, "vocab_size_per_layer_input": 61}
+        vision |= {"num_key_value_heads": 2, "position_embedding_size": 4}
+    elif name == "gemma3":
+        vision |= {"image_size": 32, "patch_size": 2}
+    else:
+        text["model_type"] = "mistral"
+    config = transformers.AutoConfig.for_model(name, text_config=text, vision_config=vision)
+    return transformers.AutoModelForImageTextToText.from_config(config)
+
+
+def _require_recent_transformers():
+    if Version(transformers.__version__) < Version("5.23"):
+        pytest.skip("this transformers lacks multi-token prediction, or saves these models otherwise")
 
 
 def write_folder(folder, tensors, content):

@@ -66,6 +66,7 @@ from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
+from tokenmill.models.whole.encoders import with_encoders
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -620,7 +621,7 @@ def merge_adapter(
         job: the job to which the user gave the base model. Empty if the adapter's config names the model.
     """
     # Add the adapter's new tokens to the base model, and read the adapter.
-    source = without_mtp(source)  # an adapter leaves the MTP layers unchanged
+    source = _select_weights(source, pieces)
     original_source = source
     urls = find_files(pieces)
     if TOKENS_NAME in urls:
@@ -664,6 +665,17 @@ def merge_adapter(
         num_matrices=len(factors),
         warnings=[*plan.warnings, *warnings],
     )
+
+
+def _select_weights(source: Checkpoint, pieces: Sequence[Piece]) -> Checkpoint:
+    """Return a view of a base model in which the parts that an adapter leaves unchanged are carried."""
+    source = without_mtp(source)
+    config = TransformerConfig(**source.state.model)
+    if config.transformers is None or not config.transformers.omits_unused:
+        return source
+    _, tensors, _ = _open(pieces, config)
+    encoder_prefixes = tuple(f"{_PREFIX}{path}." for path in config.transformers.unused)
+    return with_encoders(source) if any(key.startswith(encoder_prefixes) for key in tensors) else source
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -41,6 +41,7 @@ from tokenmill.checkpoint.index import TUNING_KEY
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_missing_tools
+from tokenmill.models.carried import omits_unused
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import Tuning
@@ -323,10 +324,11 @@ def write_model(
         weights = tuned.merged()
         if model.role.head == "tokens":
             extra[CHANGE_KEY] = math.sqrt(sum(gather_objects(tuned.squared_change(), model.layout.everyone)))
-    # The policies that are written at every step serve only the samplers, whose job has the tokenizer.
-    # Neither they nor a reward model need the carried tensors.
+    # Leave the tokenizer out of the policies written at every step, since the samplers' job has it.
     files = session.tokenizer_files if tuned else {}
-    carried_from = model.source if tuned and model.role.head == "tokens" else None
+    # Such a policy needs no carried tensors, unless vLLM is to load it as a class that has encoders.
+    needs_carried = tuned is not None or omits_unused(model.state.model)
+    carried_from = model.source if needs_carried and model.role.head == "tokens" else None
     state = replace(model.state, step=step, extra=extra)
     write_weights(weights, folder, state, model.layout.everyone, files, carried_from)
 

@@ -34,6 +34,8 @@ from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
+from tokenmill.models.carried import omits_unused
+from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer_config import TransformerConfig
@@ -245,7 +247,12 @@ class VllmServer:
         read = functools.lru_cache(maxsize=4)(lambda name: source.read(f"model.{name}"))
         dtype = getattr(torch, source.state.extra["config"]["dtype"])
         seq_len = max(self.seq_len, source.state.context_len or 0)
-        for name, data in hf_files(model_config, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES):
+        # The published class of a model that transformers runs cannot be loaded without its encoders.
+        carried = CarriedExport(source) if omits_unused(source.state.model) else None
+        files = hf_files(
+            model_config, read, seq_len=seq_len, dtype=dtype, file_bytes=_FILE_BYTES, carried=carried
+        )
+        for name, data in files:
             storage.write_atomic(str(self._weights / name), data, durable=False)
             source.close()  # otherwise the memory-mapped pages would count toward the task's memory
         yield

@@ -1,10 +1,11 @@
 """The record of a model's *carried* tensors, which jobs pass on without loading or training them.
 
     published files ──import──► carried.published.NAME ──every job that writes a model──► export
+    the encoders of a model that transformers runs ──import──► carried.unused.NAME
     model.mtp.K.… ──a job that does not train MTP──► carried.trained.mtp.K.…
 
 An import carries the multi-token prediction (MTP) blocks and the image and audio encoders, with their
-published names, dtypes and bits. ``tensor_files.write_index`` copies them into each later checkpoint.
+published dtypes and bits. ``tensor_files.write_index`` copies them into each later checkpoint.
 ``mtp_weights`` turns carried MTP blocks into parameters and back, and ``huggingface.carried_export`` writes
 carried tensors into an export.
 
@@ -23,6 +24,8 @@ PUBLISHED_PREFIX = f"{CARRIED_PREFIX}published."
 """Prefix of the carried tensors of a published model, which is followed by their name in its files."""
 TRAINED_PREFIX = f"{CARRIED_PREFIX}trained."
 """Prefix of the carried parameters that an earlier job trained, which is followed by the parameter's name."""
+UNUSED_PREFIX = f"{CARRIED_PREFIX}unused."
+"""Prefix of the encoders' tensors in a model that transformers runs. tokenmill's name follows it."""
 MTP_PART = "the multi-token prediction (MTP) blocks"
 """The name of the MTP blocks in messages."""
 
@@ -67,6 +70,19 @@ class Carried:
 def count_mtp_layers(state: State) -> int:
     """Return the number of MTP blocks in a checkpoint, whether they are parameters or carried."""
     return int(state.model.get("num_mtp_layers") or Carried.from_state(state).num_mtp_layers)
+
+
+def omits_unused(sizes: Mapping[str, Any]) -> bool:
+    """Return whether a model's options describe a model that transformers runs without its encoders."""
+    return bool((sizes.get("transformers") or {}).get("omits_unused"))
+
+
+def with_unused(sizes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a model's options so that, if transformers runs the model, it is built with its encoders."""
+    if not sizes.get("transformers"):
+        return dict(sizes)
+    kind = {key: value for key, value in sizes["transformers"].items() if key != "omits_unused"}
+    return {**sizes, "transformers": kind}
 
 
 def list_optional_parts(state: State) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ exceptions:
 A model with encoders is exported as the published multimodal class, with that class's tensor names.
 """
 
+import functools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -19,7 +20,14 @@ from torch import Tensor
 
 from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.models.carried import MTP_PART, PUBLISHED_PREFIX, Carried
+from tokenmill.models.carried import (
+    MTP_PART,
+    PUBLISHED_PREFIX,
+    UNUSED_PREFIX,
+    Carried,
+    omits_unused,
+    with_unused,
+)
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
 from tokenmill.models.huggingface.families import family_of, read_config, without_training, write_config
 from tokenmill.models.huggingface.mtp_layouts import (
@@ -37,6 +45,7 @@ from tokenmill.models.huggingface.mtp_layouts import (
 from tokenmill.models.huggingface.variants import decoder_config, text_only_name
 from tokenmill.models.huggingface.weight_files import WeightSource
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.published_files import ExportedTensors
 
 __all__: list[str] = []
 
@@ -96,8 +105,8 @@ class CarriedExport:
             self.encoders = ()
         elif set(self._names) != set(published.names):
             self.warnings = (
-                f"The quantized matrices of {' and '.join(self._carried.parts)} are dequantized, like all "
-                "other weights of the export.",
+                f"Quantized matrices of {' and '.join(self._carried.parts)} are dequantized, as are "
+                "those of the decoder.",
             )
 
     @property
@@ -142,24 +151,41 @@ class CarriedExport:
             return f"language_model.{name}"
         return prefix + name.removeprefix("model.") if name.startswith("model.") else name
 
-    def list_tensors(self) -> Iterator[tuple[str, int]]:
-        """Yield the published name of each tensor to export, and the number of its stored values."""
+    def list_tensor_sets(
+        self, read: Callable[[str], Tensor], dtype: torch.dtype
+    ) -> Iterator[tuple[int, Callable[[], Mapping[str, Tensor]]]]:
+        """Yield the number of values of each set of tensors, and a function that computes the set.
+
+        Args:
+            read: returns a parameter of the model by name.
+            dtype: the dtype of a tensor that cannot be exported as it is stored.
+        """
+        if omits_unused(self._checkpoint.state.model):
+            yield from self._list_unused()
         stored_names = set(self._checkpoint.names)
         for name in self._names:
             stored_name = PUBLISHED_PREFIX + name
             # Some quantized formats store no tensor under the weight's own name.
             is_stored = stored_name in stored_names
             shape = self._checkpoint.shape(stored_name) if is_stored else self._weights.read(name).shape
-            yield name, math.prod(shape)
+            yield math.prod(shape), functools.partial(self._convert, name, read, dtype)
 
-    def convert(self, name: str, read: Callable[[str], Tensor], dtype: torch.dtype) -> dict[str, Tensor]:
-        """Return a carried tensor under its exported name.
+    def _list_unused(self) -> Iterator[tuple[int, Callable[[], Mapping[str, Tensor]]]]:
+        """Yield the sets of tensors of the encoders in a model that transformers runs."""
+        checkpoint = self._checkpoint
+        stored_names = set(checkpoint.names)
+        config = TransformerConfig(**with_unused(checkpoint.state.model))
+        exported = ExportedTensors(config, lambda name: checkpoint.read(UNUSED_PREFIX + name))
+        for group in exported.groups:
+            names = [name for name in group if UNUSED_PREFIX + name in stored_names]
+            if names:
+                convert = functools.partial(
+                    exported.convert, names, lambda name: checkpoint.dtype(UNUSED_PREFIX + name)
+                )
+                yield exported.count_values(names), convert
 
-        Args:
-            name: the tensor's published name.
-            read: returns a parameter of the model by name.
-            dtype: the dtype of a tensor that cannot be exported as it is stored.
-        """
+    def _convert(self, name: str, read: Callable[[str], Tensor], dtype: torch.dtype) -> dict[str, Tensor]:
+        """Return the published tensor ``name`` as it is exported, under its exported name."""
         value = self._weights.read(name)
         stored_name = PUBLISHED_PREFIX + name
         if stored_name not in self._checkpoint.names or self._checkpoint.dtype(stored_name) != value.dtype:

@@ -479,10 +479,7 @@ def hf_files(
     tensor_sets = list(_list_tensor_sets(config, read, dtype, packing, carried.rename if carried else str))
     if carried is not None:
         content = carried.describe(content)
-        tensor_sets += [
-            (num_values, functools.partial(carried.convert, name, read, dtype))
-            for name, num_values in carried.list_tensors()
-        ]
+        tensor_sets += carried.list_tensor_sets(read, dtype)
     groups = _file_groups(tensor_sets, dtype.itemsize, file_bytes)
     weight_map: dict[str, str] = {}
     total_bytes = 0

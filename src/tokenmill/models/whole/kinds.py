@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from tokenmill.config.custom import name_of, source_of
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import Mixer, ModelConfig, load_with_torch
 from tokenmill.models.layers.sizes import ForwardCosts, LocalMicrobatch, ParameterShard
@@ -130,6 +131,8 @@ class TransformersModel(WholeKind):
     """The paths of the module lists that hold the model's blocks."""
     unused: tuple[str, ...] = ()
     """The modules that text does not reach, such as image encoders. They are kept, but never trained."""
+    omits_unused: bool = added(False)
+    """Whether the model is built without the tensors of those modules, which its checkpoint carries."""
     attention: bool = False
     """Whether the model gives the same results with tokenmill's attention, packing and KV cache."""
     cache: str = ""
@@ -149,6 +152,12 @@ class TransformersModel(WholeKind):
     def model_type(self) -> str:
         """The ``model_type`` in the model's ``config.json``."""
         return _read_model_type(self.config)
+
+    @property
+    def encoders(self) -> tuple[str, ...]:
+        """The names of the model's encoders for messages, such as "the vision encoder"."""
+        kinds = [kind for kind in ("vision", "audio") if f'"{kind}_config": {{' in self.config]
+        return tuple(f"the {kind} encoder" for kind in kinds)
 
     @property
     def title(self) -> str:

@@ -83,6 +83,20 @@ def build_published(
     return model.eval()
 
 
+def _empty_tensors(model: nn.Module, prefixes: tuple[str, ...]) -> None:
+    """Replace the stored tensors whose paths have one of ``prefixes`` with constants that have no elements.
+
+    A tensor stays if the model also has it at another path.
+    """
+    places = [place for place in list_places(model) if place.is_stored]
+    kept_ids = {id(place.value) for place in places if not place.path.startswith(prefixes)}
+    emptied = [(place, place.value.dtype) for place in places if id(place.value) not in kept_ids]
+    for place, dtype in emptied:
+        delattr(place.owner, place.attribute)
+        empty = torch.empty(0, dtype=dtype, device="cpu")
+        place.owner.register_buffer(place.attribute, empty, persistent=False)
+
+
 def digest_names(model: nn.Module) -> str:
     """Return a digest of the names of a model's stored tensors."""
     return f"{zlib.crc32(' '.join(sorted(model.state_dict())).encode()):08x}"
@@ -191,6 +205,8 @@ class TransformersModule(nn.Module):
         for place in list_places(self.published):
             if f"{place.path}.".startswith(unused_prefixes):
                 place.value.requires_grad_(False)
+        if kind.omits_unused:
+            _empty_tensors(self.published, unused_prefixes)
         self._blocks = find_blocks(self.published, kind)
 
     @property

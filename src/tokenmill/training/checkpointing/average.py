@@ -26,6 +26,7 @@ from tokenmill.config.differences import find_differences
 from tokenmill.config.values import added, check_range, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
+from tokenmill.models.carried import omits_unused
 from tokenmill.models.origins import KnownModel, naming_job
 from tokenmill.models.tuning import MergePart, Tuning, TuningStage
 from tokenmill.run_folder.compatibility import Change, has_change
@@ -167,19 +168,11 @@ def run(config: AverageConfig, task: Task) -> None:
         ConfigError: the number of weights is wrong, or the input ``tokenizer`` is of another model.
         FormatError: a checkpoint is damaged.
     """
-    # Deferred, because torch takes seconds to import.
-    from tokenmill.models.mtp_weights import without_mtp
-    from tokenmill.training.checkpointing.importing import publish_weights
+    from tokenmill.training.checkpointing.importing import publish_weights  # torch takes seconds to import
 
     # Open the checkpoints, and compute the share of each in the mean.
     sources_by_input = {name: _open_latest(task, name, config.last) for name in config.inputs}
-    depths = {
-        source.state.model.get("num_mtp_layers", 0)
-        for opened in sources_by_input.values()
-        for source in opened
-    }
-    if len(depths) > 1:  # MTP layers are averaged only if all models have the same ones as parameters
-        sources_by_input = {name: list(map(without_mtp, opened)) for name, opened in sources_by_input.items()}
+    sources_by_input = _with_same_weights(sources_by_input)
     sources = [source for name in config.inputs for source in sources_by_input[name]]
     steps = [source.state.step for source in sources]
     counts = [len(sources_by_input[name]) for name in config.inputs]
@@ -242,6 +235,24 @@ def _open_latest(task: Task, name: str, last: int) -> list["Checkpoint"]:
     checkpoints = sorted(map(open_pieces, folders_with_index), key=lambda checkpoint: checkpoint.state.step)
     num_taken = count_stored(len(checkpoints), name, last)
     return checkpoints[-num_taken:]
+
+
+def _with_same_weights(sources_by_input: dict[str, list["Checkpoint"]]) -> dict[str, list["Checkpoint"]]:
+    """Return views of the checkpoints that agree on which tensors are weights and which are carried.
+
+    MTP layers are averaged only if they are weights in all models, and encoders if they are in any model.
+    """
+    from tokenmill.models.mtp_weights import without_mtp
+    from tokenmill.models.whole.encoders import with_encoders
+
+    models = [source.state.model for sources in sources_by_input.values() for source in sources]
+    if len({model.get("num_mtp_layers", 0) for model in models}) > 1:
+        sources_by_input = {name: [*map(without_mtp, sources)] for name, sources in sources_by_input.items()}
+    if not all(map(omits_unused, models)):
+        sources_by_input = {
+            name: [*map(with_encoders, sources)] for name, sources in sources_by_input.items()
+        }
+    return sources_by_input
 
 
 def _compare(main: "Checkpoint", sources: Sequence["Checkpoint"], config: AverageConfig) -> list[str]:

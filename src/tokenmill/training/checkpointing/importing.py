@@ -7,7 +7,7 @@ weights, such as merges, use ``publish_weights`` to write them as a checkpoint.
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, TypeGuard
 
 import torch
@@ -20,7 +20,7 @@ from tokenmill.checkpoint.sources import SourceFiles
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.errors import InputError
 from tokenmill.inputs.model_names import name_in_transformers
-from tokenmill.models.carried import PUBLISHED_PREFIX
+from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, with_unused
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
@@ -31,6 +31,7 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.stored import find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.encoders import split_encoders
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.telemetry import ProgressMeter
@@ -144,6 +145,11 @@ class _Importer:
         # If set, matrices in bfloat16 are stored as they are, and widened to float32 when they are read.
         self._keeps_bfloat16 = is_compact and config.dtype == "float32"
         self._float32_names = exact_names_of(model.config)  # tensors that stay in float32 with any dtype
+        self._is_carrying = isinstance(model, HfModel) and model.is_carrying and not model.has_score
+        # The config and the tensors of encoders are split off only for a model that transformers runs.
+        self._sizes, self._unused_names = (
+            split_encoders(model.config) if self._is_carrying else (model.config, set())
+        )
         self._in_place: dict[str, dict[str, Any]] = {}  # index entries of the tensors that are not copied
 
     def write(
@@ -153,9 +159,8 @@ class _Importer:
         state = self.describe(tokenizer)
         weights = self._iter_copied_weights(_Progress(state, meter))
         model = self._model
-        if isinstance(model, HfModel) and model.is_carrying and not model.has_score:
-            carried, names = model.find_carried()
-            state = carried.add_to(state)
+        if isinstance(model, HfModel) and self._is_carrying:
+            _, names = model.find_carried()
             weights = itertools.chain(weights, self._iter_copied_carried(model, names))
         shards = _write_shards(
             folder,
@@ -169,7 +174,7 @@ class _Importer:
         return tensor_files.open_folder(folder)
 
     def describe(self, tokenizer: Tokenizer | None) -> State:
-        """Return the checkpoint's metadata: the model's sizes, its tokenizer and its origin."""
+        """Return the checkpoint's metadata: the model's sizes, its tokenizer, its origin and its carried parts."""
         model = self._model
         extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": self._config.dtype}}
         if tokenizer is not None:
@@ -190,10 +195,18 @@ class _Importer:
             origin = name_in_transformers(model.folder_url)
             if origin:
                 extra[ORIGIN_KEY] = origin
-        sizes = asdict(model.config)
-        # An imported model has no `init_std`, and the frozen code of a started run may not know that key.
-        del sizes["init_std"]
-        return State(step=0, consumed_tokens=0, model=sizes, extra=extra)
+        sizes = asdict(self._sizes)
+        # Leave out options that are off and that the frozen code of a started run may not know.
+        del sizes["init_std"], sizes["num_mtp_layers"]
+        if not self._unused_names:
+            sizes = with_unused(sizes)
+        state = State(step=0, consumed_tokens=0, model=sizes, extra=extra)
+        if not (isinstance(model, HfModel) and self._is_carrying):
+            return state
+        carried, _ = model.find_carried()
+        if self._unused_names and self._sizes.transformers is not None:
+            carried = replace(carried, encoders=self._sizes.transformers.encoders)
+        return carried.add_to(state)
 
     def _iter_copied_weights(self, progress: "_Progress") -> Iterator[tuple[str, Tensor]]:
         """Yield the weights that go into the checkpoint's own files."""
@@ -206,7 +219,7 @@ class _Importer:
         for name, value in tensors:
             stays_bfloat16 = self._keeps_bfloat16 and value.dtype == torch.bfloat16 and value.ndim >= 2
             yield (
-                f"model.{name}",
+                self._choose_name(name),
                 value if stays_bfloat16 else value.to(getattr(torch, self._choose_dtype(name, value))),
             )
             progress.add(value.numel())
@@ -228,7 +241,12 @@ class _Importer:
                 "boxes": [{"offset": [0] * value.ndim, "shape": list(value.shape), **place}],
             }
 
+    def _choose_name(self, name: str) -> str:
+        return UNUSED_PREFIX + name if name in self._unused_names else f"model.{name}"
+
     def _choose_dtype(self, name: str, value: Tensor) -> str:
+        if name in self._unused_names:
+            return str(value.dtype).removeprefix("torch.")
         if not value.is_floating_point():
             return "int64"
         return "float32" if name in self._float32_names else self._config.dtype
@@ -256,7 +274,7 @@ class _Importer:
                 boxes.append(box)
                 sources.use(box["file"])
                 progress.add(view.values.numel())
-            self._in_place[f"model.{name}"] = {
+            self._in_place[self._choose_name(name)] = {
                 "dtype": self._choose_dtype(name, first.values),
                 "shape": shape if first.expert is None else [len(views), *shape],
                 "boxes": boxes,

@@ -95,7 +95,9 @@ def _list_options(model: KnownModel) -> dict[str, Any]:
     options = {
         join_keys(keys): value for keys, value in flatten(without_origin(plain(config or model.sizes)))
     }
-    options.pop("num_mtp_layers", None)  # MTP layers that not all models have are carried, and not averaged
+    # These options only say whether some tensors are weights or carried, which the job makes equal.
+    options.pop("num_mtp_layers", None)
+    options.pop("transformers.omits_unused", None)
     return {key: value for key, value in options.items() if key not in _INIT_OPTIONS}
 
 

@@ -49,10 +49,7 @@ _OTHER_TEMPLATE = (
 
 def keeps_encoders(sizes: TransformerConfig) -> bool:
     """Return whether a model that transformers runs has an image or audio encoder."""
-    transformers_model = sizes.transformers
-    return transformers_model is not None and bool(
-        re.search(r'"(vision|audio)_config": \{', transformers_model.config)
-    )
+    return sizes.transformers is not None and bool(sizes.transformers.encoders)
 
 
 def pack_small_files(tokenizer: Tokenizer, folder: str) -> Tokenizer:
