@@ -51,6 +51,7 @@ from tokenmill.config.values import added, unknown
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.inputs.adapter_names import TUNING_NAME
 from tokenmill.kernels.packed_products import pack, unpacked
+from tokenmill.models.carried import list_optional_parts
 from tokenmill.models.huggingface.convert import (
     MULTIMODAL_KEY,
     assemble_parameters,
@@ -151,6 +152,9 @@ def write_adapter(
     files = build_adapter(config, ours, lora, is_multimodal=is_multimodal, base=base)
     if is_multimodal:
         task.log.info("the adapter is for the multimodal model: load it with AutoModelForImageTextToText")
+    if base is not None and list_optional_parts(base.state):
+        parts = " and ".join(list_optional_parts(base.state))
+        task.log.info("the adapter leaves out %s; a merge takes them from the base model", parts)
     if TOKENS_NAME in files:
         message = "the adapter has new tokens: in PEFT, call resize_token_embeddings(%d) on the model"
         task.log.info(message, config.vocab_size)

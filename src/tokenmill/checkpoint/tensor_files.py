@@ -224,7 +224,7 @@ def _copy_carried(source: "Checkpoint", folder_url: str) -> list[dict[str, Any]]
     # would get a valid checksum in the copy.
     for name, url in source.files.items():
         number = name.removeprefix("shard-").removesuffix(".safetensors")
-        if number.isdigit() and int(number) >= _FIRST_CARRIED_SHARD:
+        if number.isdigit() and int(number) >= _FIRST_CARRIED_SHARD and source.sha256_of(name):
             _verify_file(url, source.sha256_of(name))
     names = [name for name in source.names if name.startswith(CARRIED_PREFIX)]
     shards: list[dict[str, Any]] = []

@@ -12,6 +12,7 @@ The modules, by purpose:
     recurrent layers   mamba, delta_net; their shared code: recurrent
     layers/            the protocol of mixers, feed-forwards and norms, and their sizes and costs
     parameters         parameters (placement, initialisation)
+    carried tensors    carried (encoders and MTP blocks that jobs pass on), mtp_weights (MTP as parameters)
     formats            huggingface/, gguf/
 
 To add a model family:

@@ -803,7 +803,7 @@ def test_qwen3_5_import_skips_vision_and_mtp_weights_and_matches_transformers(ca
     safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
     (_, ours), ids = read(tmp_path), torch.arange(80)[None] % 61
     torch.testing.assert_close(ours.logits(ours(ids)), theirs(ids).logits, rtol=0, atol=MODEL_ROUNDING)
-    assert "without the vision encoder and the multi-token prediction (MTP) blocks" in caplog.text
+    assert "only the text decoder is read, without the vision encoder" in caplog.text
     if not is_tied:
         changed(tmp_path, text_config=text.config.to_dict() | {"num_experts": 3})
         stored = {name: value[:3] if ".mlp.gate." in name else value for name, value in tensors.items()}

@@ -121,7 +121,6 @@ class HfModel:
 
     def __init__(self, folder_url: str, implementation: str = "auto", *, is_carrying: bool = False) -> None:
         self.folder_url = folder_url
-        self.is_carrying = is_carrying
         where = storage.join(folder_url, CONFIG_NAME)
         content = read_hf_config(where)
         self._content = content
@@ -129,6 +128,7 @@ class HfModel:
             self._open_with_transformers(content, where)
         else:
             self._open_family(content, where)
+        self.is_carrying: bool = is_carrying and not self.has_score  # a reward model is never exported
 
     @functools.cached_property
     def files(self) -> WeightFiles:
@@ -147,7 +147,7 @@ class HfModel:
             (name for name in self.files.names if text_only_name(name) == f"model.{_EMBEDDING}"),
             f"model.{_EMBEDDING}",
         )
-        encoders = tuple(sorted({find_encoder(name) for name in encoder_names}, reverse=True))
+        encoders = _list_encoders(encoder_names)
         carried = replace(carried, encoders=encoders, decoder_prefix=embedding.removesuffix(_EMBEDDING))
         return carried, [*encoder_names, *names]
 
@@ -266,17 +266,15 @@ class HfModel:
         yield from _list_views(table, shapes, self._weights.read, self.files.locate, where=self.folder_url)
 
     def warn_of_left_out(self) -> None:
-        """Log a warning that lists the parts of the files that are neither loaded nor carried."""
-        carried, _ = self.find_carried()
-        if self.is_multimodal and not self.is_carrying:
-            parts = list(carried.parts)
-        elif self.is_multimodal or self.config.transformers is not None:
-            parts = []
-        else:  # a decoder that was saved alone has no config for any encoders in its files
-            parts = sorted({find_encoder(name) for name in self.files.names} - {""}, reverse=True)
-        if parts:
+        """Log a warning that lists the encoders in the files, if they are neither loaded nor carried."""
+        # A decoder that was saved alone has no config for any encoders in its files, so they are not carried.
+        are_carried = self.is_carrying and self.is_multimodal
+        if self.config.transformers is not None or are_carried:
+            return
+        encoders = _list_encoders(self.files.names)
+        if encoders:
             _log.warning(
-                "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(parts)
+                "%s: only the text decoder is read, without %s", self.folder_url, " and ".join(encoders)
             )
 
     def _check_score(self) -> None:
@@ -307,6 +305,11 @@ class HfModel:
                 "or remove that tensor",
             )
         self._names.remove(head)
+
+
+def _list_encoders(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the encoders that have tensors among ``names``, with the vision encoder first."""
+    return tuple(sorted({find_encoder(name) for name in names} - {""}, reverse=True))
 
 
 def is_multimodal_decoder(state: State) -> bool:

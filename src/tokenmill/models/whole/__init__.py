@@ -6,7 +6,7 @@ A whole model is a custom ``nn.Module`` (loaded by ``own``) or a model that the 
 
 ``model`` wraps that module for training, sampling and checkpoints. ``trial`` checks it, for example for
 causality, and ``trace`` measures its shapes, memory and FLOPs. ``kinds`` describes it in a config, without
-importing torch.
+importing torch. ``encoders`` keeps the encoders of a multimodal model out of its weights.
 """
 
 __all__: list[str] = []

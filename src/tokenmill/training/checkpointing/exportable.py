@@ -4,6 +4,7 @@
 model is trained, as far as the model is known by then.
 """
 
+from dataclasses import replace
 from typing import Protocol
 
 from tokenmill.errors import ConfigError, InputError
@@ -108,7 +109,7 @@ def check_exportable(
     """
     # ``choose_architecture`` and ``write_config`` are called only for the errors that they raise.
     if config.format != "folder":
-        choose_architecture(sizes, seq_len)
+        choose_architecture(replace(sizes, num_mtp_layers=0), seq_len)  # a GGUF file leaves these layers out
         return
     write_config(sizes, seq_len=seq_len, dtype="")
     if config.dtype in ("nf4", "gptq"):

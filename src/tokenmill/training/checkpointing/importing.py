@@ -145,7 +145,7 @@ class _Importer:
         # If set, matrices in bfloat16 are stored as they are, and widened to float32 when they are read.
         self._keeps_bfloat16 = is_compact and config.dtype == "float32"
         self._float32_names = exact_names_of(model.config)  # tensors that stay in float32 with any dtype
-        self._is_carrying = isinstance(model, HfModel) and model.is_carrying and not model.has_score
+        self._is_carrying = isinstance(model, HfModel) and model.is_carrying
         # The config and the tensors of encoders are split off only for a model that transformers runs.
         self._sizes, self._unused_names = (
             split_encoders(model.config) if self._is_carrying else (model.config, set())
@@ -174,7 +174,7 @@ class _Importer:
         return tensor_files.open_folder(folder)
 
     def describe(self, tokenizer: Tokenizer | None) -> State:
-        """Return the checkpoint's metadata: the model's sizes, its tokenizer, its origin and its carried parts."""
+        """Return the checkpoint's metadata: the model's sizes, tokenizer, origin and carried parts."""
         model = self._model
         extra: dict[str, Any] = {"config": {"seq_len": model.seq_len, "dtype": self._config.dtype}}
         if tokenizer is not None:
