@@ -17,7 +17,7 @@ from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
-from tokenmill.models.mtp_weights import match_mtp
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.run_folder.files.working_folder import staging_folder
 from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
@@ -106,7 +106,7 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
         # A name with a dot is the staging folder of a merge.
         if existing.startswith(_PREFIX) and existing not in {name, *held} and "." not in existing:
             tensor_files.remove(job.at("progress", existing))
-    base = match_mtp(open_base(job), tuned.state.model)
+    base = without_mtp(open_base(job))
     adapted = {
         tensor_name.removesuffix("lora_a") + "weight"
         for tensor_name in tuned.names

@@ -21,7 +21,7 @@ from torch import Tensor
 from tokenmill.checkpoint.tensor_files import Checkpoint, Shape
 from tokenmill.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.errors import ConfigError
-from tokenmill.models.carried import PUBLISHED_PREFIX, TRAINED_PREFIX, Carried, count_mtp_layers
+from tokenmill.models.carried import PUBLISHED_PREFIX, TRAINED_PREFIX, Carried
 from tokenmill.models.huggingface.carried_export import PublishedWeights, dequantise
 from tokenmill.models.huggingface.convert import HfModel, check_names, shapes_of, split_tensor
 from tokenmill.models.huggingface.family_table import FAMILIES
@@ -95,16 +95,6 @@ def without_mtp(checkpoint: Checkpoint) -> Checkpoint:
     carried = replace(Carried.from_state(state), num_mtp_layers=num_mtp_layers, is_mtp_trained=True)
     sizes = {key: value for key, value in state.model.items() if key != "num_mtp_layers"}
     return CheckpointView(checkpoint, carried.add_to(replace(state, model=sizes)), tensors)
-
-
-def match_mtp(checkpoint: Checkpoint, sizes: Mapping[str, Any]) -> Checkpoint:
-    """Return the view of a checkpoint from which a model with the options ``sizes`` starts.
-
-    The checkpoint's MTP layers are parameters if that model has MTP layers, and are carried otherwise.
-    """
-    if sizes.get("num_mtp_layers") and count_mtp_layers(checkpoint.state):
-        return with_mtp(checkpoint)
-    return without_mtp(checkpoint)
 
 
 def read_folder_mtp(model: HfModel) -> tuple[TransformerConfig, Iterator[tuple[str, Tensor]]]:

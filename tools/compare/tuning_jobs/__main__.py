@@ -245,7 +245,7 @@ def tool_calls() -> Iterator[Row]:
 def vision() -> Iterator[Row]:
     """A vision-language model, and then AutoProcessor."""
     write_base("gemma3", head_dim=32)
-    run(from_guide("fine-tune", "run sft .*#implementation=transformers", *SHORT))
+    run(from_guide("fine-tune", "run sft .*runs/vlm", *SHORT))
     peers = {"base": Peer("base"), "exported": export("runs/vlm", "exported")}
     parts = [
         {"type": "image", "image": Image.radial_gradient("L").convert("RGB")},

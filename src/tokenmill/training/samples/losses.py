@@ -12,6 +12,7 @@ from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import build
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layers.named import changed_code_warning
+from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -33,7 +34,7 @@ class SampleScorer:
     """
 
     def __init__(self, kept: KeptCheckpoint, device: str) -> None:
-        checkpoint = Checkpoint(kept.url, kept.files)
+        checkpoint = without_mtp(Checkpoint(kept.url, kept.files))
         self.warning = changed_code_warning(checkpoint.state, kept.url)
         self._device = choose_device(device, 0)
         config = build(TransformerConfig, checkpoint.state.model, kept.url)
