@@ -177,7 +177,7 @@ def find_copied_table(name: str) -> str:
 
 def without_mtp_count(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a ``config.json`` that declares no MTP blocks, also in its nested configs."""
-    changed = {}
+    changed: dict[str, Any] = {}
     for key, value in content.items():
         if key in COUNT_KEYS and value:
             changed[key] = 0
