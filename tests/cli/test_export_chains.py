@@ -50,7 +50,8 @@ def publish_gemma():
     processor.save_pretrained("gemma")
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.Gemma3Config(
-        text_config=sizes | {"vocab_size": len(tokenizer), "num_key_value_heads": 1, "head_dim": 8},
+        text_config=sizes
+        | {"vocab_size": len(tokenizer), "num_key_value_heads": 1, "head_dim": 8, "query_pre_attn_scalar": 8},
         vision_config=sizes | {"image_size": 8, "patch_size": 4},
         mm_tokens_per_image=4,
         image_token_index=tokenizer.image_token_id,

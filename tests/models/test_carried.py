@@ -255,7 +255,7 @@ def test_continued_pretraining_carries_the_block_through_pruning_and_another_lay
     imported = run_import(tmp_path)
     inputs = {"tokens": [write_tokens(tmp_path / "train.tokens", seed=0)]}
     inputs["checkpoint"] = [piece.url for piece in imported["checkpoint"]]
-    config = changed(model=None, keep_checkpoints=1, keep_initial=True, heldout_every_steps=0)
+    config = changed(model=None, keep_checkpoints=1, keep_initial=True)
     two(tmp_path / "job", inputs, config, rank0=2)
     (tmp_path / "published/model.safetensors").unlink()
     one(tmp_path / "job", inputs, config)

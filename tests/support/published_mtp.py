@@ -115,6 +115,7 @@ def build_multimodal(name):
         vision = VISION | {"out_hidden_size": 32}
     elif name == "gemma4":
         text |= {"global_head_dim": 8, "hidden_size_per_layer_input": 4, "vocab_size_per_layer_input": 61}
+        text["pad_token_id"] = 0
         vision |= {"num_key_value_heads": 2, "position_embedding_size": 4}
     elif name == "gemma3":
         vision |= {"image_size": 32, "patch_size": 2}

@@ -154,7 +154,7 @@ def write_adapter(
         task.log.info("the adapter is for the multimodal model: load it with AutoModelForImageTextToText")
     if base is not None and list_optional_parts(base.state):
         parts = " and ".join(list_optional_parts(base.state))
-        task.log.info("the adapter leaves out %s; a merge takes them from the base model", parts)
+        task.log.info("the adapter leaves out %s, which a merge takes from the base model", parts)
     if TOKENS_NAME in files:
         message = "the adapter has new tokens: in PEFT, call resize_token_embeddings(%d) on the model"
         task.log.info(message, config.vocab_size)
