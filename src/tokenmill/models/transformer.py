@@ -425,7 +425,7 @@ class Transformer(nn.Module):
                 call = replace(call, per_layer_input=layer_inputs[layer])
             x_bph = block(x_bph, call) if through is None else through(block, x_bph, call)
         if not self.chunk.has_head:
-            return self.boundary.pack(x_bph, per_layer, shared_keys)
+            return self.boundary.pack(x_bph, per_layer, call.shared_keys)
         return times(self.norm(x_bph), self.config.output_factor)
 
     def build_context(
