@@ -28,7 +28,10 @@ jobs:
   reference:
     entry: tokenmill.alignment.preferences.reference.run
     inputs: {checkpoint: model, tokenizer: examples.tokenizer, examples: examples.examples}
-    config: {dtype: "${jobs.dpo.config.dtype:-auto}", nf4: "${jobs.dpo.config.nf4:-false}"}
+    config:
+      dtype: "${jobs.dpo.config.dtype:-auto}"
+      nf4: "${jobs.dpo.config.nf4:-false}"
+      nf4_experts: "${jobs.dpo.config.lora.experts:-false}"
     sharding: {mode: count, count: 4}
     resources: {memory_bytes: 4_000_000_000, gpus: "${jobs.dpo.resources.gpus:-0}"}
   dpo:

@@ -264,6 +264,30 @@ def test_other_model_architectures_match_single_process_gradients_in_parallel_la
     compare(method, inputs, tmp_path, layouts)
 
 
+@pytest.mark.not_quick
+@pytest.mark.slow_except("qwen3.5-qlora-2-layouts0")
+@pytest.mark.parametrize(
+    ("model", "method", "num_ranks", "layouts"),
+    [
+        ("qwen3.5", "qlora", 2, [{"ep": 2}, {"tp": 2}]),
+        ("qwen3.5", "qlora", 2, [FSDP, {"pp": 2}, {"ep": 2, "cp": 2, "recompute": "selective"}]),
+        ("experts", "sft", 2, [*LAYOUTS, ZERO2, {"ep": 2, "recompute": "full"}, {"recompute": "selective"}]),
+        ("experts", "dpo", 4, [{"ep": 2}, {"ep": 2, "tp": 2}, {"ep": 2, **FSDP}]),
+        ("qwen3.5", "reward model", 2, [{"ep": 2}]),
+        ("experts", "grpo", 2, [{"tp": 2}, FSDP]),
+    ],
+)
+def test_adapters_on_experts_match_single_process_gradients_in_parallel_layouts(
+    model, method, num_ranks, layouts, small, tmp_path, monkeypatch
+):
+    module, kind, own = METHODS[method]
+    options = {"lora": {"rank": 2, "experts": True}, "nf4": method in ("qlora", "grpo")}
+    monkeypatch.setitem(METHODS, "experts", (module, kind, own | options))
+    inputs = small[kind] | {"checkpoint": write_model(tmp_path, MODELS[model])["checkpoint"]}
+    program = gradients_as_on_gpus if method == "dpo" else gradients
+    compare("experts", inputs, tmp_path, layouts, num_ranks=num_ranks, program=program)
+
+
 @pytest.mark.slow
 def test_ppo_with_two_parallel_axes_matches_single_process_gradients(small, tmp_path):
     layouts = [{"tp": 2, "pp": 2}, {"tp": 2, "cp": 2, "sequence_parallel": True}, {"pp": 2}, {"cp": 2}]

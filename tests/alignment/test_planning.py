@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 from reported_gpu import REPORTED, world_on
-from tools.lib.alignment_jobs import task_of, write_sizes
+from tools.lib.alignment_jobs import task_of, write_model, write_sizes
 from typer.testing import CliRunner
 
 from tokenmill import storage
@@ -29,6 +29,7 @@ from tokenmill.config import values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware
+from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.recipes import find_recipe, load_recipe
 from tokenmill.run_folder.graph import lay_out, write_run
@@ -274,11 +275,23 @@ def test_missing_model_gives_no_memory_estimate_and_no_error():
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"lora": {"rank": 4}}, {"lora": {"rank": 2, "layers": ["query", "down"]}}]
+    "options",
+    [
+        {},
+        {"lora": {"rank": 4}},
+        {"lora": {"rank": 2, "layers": ["query", "down"]}},
+        {"lora": {"rank": 2, "experts": True}},
+        {"lora": {"rank": 2, "experts": True, "layers": ["query", "router"]}},
+    ],
 )
 def test_planned_gradient_optimizer_and_checkpoint_bytes_match_the_real_job(small, tmp_path, options):
     config = values.build(TuningConfig, {"dtype": "bfloat16", **options}, "config")
-    with open_session(config, task_of(tmp_path, small["conversations"])) as session:
+    inputs = small["conversations"]
+    if config.lora and config.lora.experts:
+        shared = {"shared_intermediate_size": 8, "has_shared_gate": True}
+        experts = ExpertsConfig(num_experts=4, num_active=2, intermediate_size=8, **shared)
+        inputs = inputs | write_model(tmp_path, replace(preset("test", 320), experts=experts))
+    with open_session(config, task_of(tmp_path, inputs)) as session:
         model = session.model(Role(learns=True, lora=config.lora))
         held = Updater(model, config, 2).held()
     asked = setup_of(config, {"checkpoint": model.config}, max_tokens=64, world_size=1, is_gpu=True)

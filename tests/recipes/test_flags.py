@@ -118,6 +118,8 @@ SAME = {
         "num_steps=9537 warmup_steps=96 min_ratio=0.1"
     ),
     "sft --lora-dropout 0.1 --batch-tokens 99 --min-ratio 0": "lora.dropout=0.1 batch_tokens=99 min_ratio=0",
+    "sft --lora-experts --lora-rank 4": "lora.experts=true lora.rank=4",
+    "sft --lora-experts false --steps 3": "num_steps=3",
     "sft --lora-dropout 0 --steps 3": "num_steps=3",
     "sft --warmup-steps 7": "num_warmup_steps=7",
     "continue-pretraining --epochs 2": "num_passes=2",

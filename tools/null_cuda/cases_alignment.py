@@ -40,15 +40,40 @@ from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.api.estimates import check_estimates, fit_recipe
 from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
+from tokenmill.inputs.named_files import load_hardware
+from tokenmill.models.huggingface.families import read_config
+from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.devices import capped_allocator
 from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.training.planning import job_start
 
 __all__ = ["load", "numbered", "run_steps"]
 
-_MODELS = {"LLAMA_8B": preset("llama-8b", 128_256), "LLAMA_70B": preset("llama-70b", 128_256)}
+_QWEN3_30B_A3B = {
+    "model_type": "qwen3_moe",
+    "vocab_size": 151_936,
+    "hidden_size": 2048,
+    "num_hidden_layers": 48,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 4,
+    "head_dim": 128,
+    "num_experts": 128,
+    "num_experts_per_tok": 8,
+    "moe_intermediate_size": 768,
+    "norm_topk_prob": True,
+    "max_position_embeddings": 40_960,
+    "rms_norm_eps": 1e-6,
+    "rope_theta": 1e6,
+}
+_MODELS = {
+    "LLAMA_8B": preset("llama-8b", 128_256),
+    "LLAMA_70B": preset("llama-70b", 128_256),
+    "QWEN3_30B_A3B": read_config(_QWEN3_30B_A3B, where="Qwen3-30B-A3B")[0],
+}
 _NUM_HELDOUT = 256
 
 
@@ -161,9 +186,11 @@ def _of_chat_model(name: str) -> Rows:
     return run_steps(recipe, planned_model(recipe), name)
 
 
-def run_steps(recipe: Recipe, sizes: TransformerConfig, name: str, *, num_steps: int = 1) -> Rows:
+def run_steps(
+    recipe: Recipe, sizes: TransformerConfig, name: str, *, num_steps: int = 1, hardware: str = ""
+) -> Rows:
     """Run some steps of a job, its held-out examples and its result, on the plan's fullest rank."""
-    loaded, estimates = fit_recipe(recipe, recipe.name, "run")
+    loaded, estimates = fit_recipe(recipe, recipe.name, "run", hardware)
     check_estimates(estimates)
     by_name, planned = {job.name: job for job in loaded.jobs}, estimates[name].values
     job = prepare = by_name[name]
@@ -226,6 +253,25 @@ _VARIANTS = (
     ("maths", "policy", ("lora.rank=16", "nf4=true")),
 )
 _register_commands()
+
+
+@case("QLoRA on the experts of Qwen3-30B-A3B", mode="count")
+def experts_in_40_gb() -> Rows:
+    """The job sees a GPU of 40 GB, and torch's allocator fails beyond the usable part of that."""
+    flags = "--qlora --lora-experts --gpus 1"
+    assert flags in (ROOT / "docs/guide/fine-tune.md").read_text(), f"the guide no longer advises {flags}"
+    words = replace_flags(shlex.split(f"run sft --model QWEN3_30B_A3B --data chats.jsonl {flags}"))
+    overrides = [words[place + 1] for place, word in enumerate(words) if word == "--set"]
+    gpu = load_hardware("a100-40gb")
+    share = usable_bytes(gpu.memory_bytes, gpu.reserved_bytes) / torch.cuda.mem_get_info()[1]
+    torch.cuda.init()  # type: ignore[no-untyped-call]
+    with (
+        capped_allocator(torch.device("cuda", 0), share),
+        mock.patch.object(job_start, "describe_gpu", return_value=gpu),
+        # Adding the adapters to 29 B weights takes minutes of the host, and no memory of the GPU.
+        mock.patch.object(TunedWeights, "_restore_frozen", lambda _, __, box, ___: box.values),
+    ):
+        yield from run_steps(*load("sft", overrides), "sft", hardware=gpu.name)
 
 
 # Syncs and deadlocks
@@ -299,6 +345,7 @@ for _name, _layout in _LAYOUTS.items():
 _BASE = preset("test", 320)
 _OTHER_MODELS = {
     "window": replace(_BASE, sliding_window=4),
+    "experts": replace(_BASE, experts=ExpertsConfig(num_experts=4, num_active=2, intermediate_size=16)),
     "Mamba-2": replace(
         _BASE, intermediate_size=0, mamba=MambaConfig(num_heads=4, head_dim=16, state_size=16)
     ),
@@ -327,6 +374,12 @@ for _name in jobs.METHODS:
     case(_name, mode="compute", is_quick=_name == "dpo")(functools.partial(_same, _name, {}))
 for _name in _OTHER_MODELS:
     case(f"reward model, {_name}", mode="compute")(functools.partial(_same, "reward model", {}, _name))
+case("QLoRA on experts", mode="compute")(
+    functools.partial(_same, "qlora", {"lora": {"rank": 8, "experts": True}}, "experts")
+)
+case("GRPO with QLoRA on experts", mode="compute")(
+    functools.partial(_same, "grpo", {"lora": {"rank": 2, "experts": True}, "nf4": True}, "experts")
+)
 case("dpo without Triton", mode="compute")(functools.partial(_same, "dpo", {"triton": False}))
 case("grpo in plain mode", mode="compute")(functools.partial(_same, "grpo", {"plain": True}))
 case("grpo with offload", mode="compute")(functools.partial(_same, "grpo", {"offload": True}))

@@ -30,6 +30,10 @@ _QLORA = """
 The adapter was trained by QLoRA, on weights that were rounded to NF4. To get the trained model, load the base
 with `quantization_config=BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")`, or merge the
 adapter with `tokenmill run merge-adapter`."""
+_QLORA_EXPERTS = """
+
+The adapter was trained by QLoRA, on weights that were rounded to NF4. bitsandbytes does not round the routed
+experts, so merge the adapter with `tokenmill run merge-adapter` to get the trained model."""
 _RESIZE = """\
 if len(tokenizer) > model.get_input_embeddings().num_embeddings:  # the adapter has new tokens
     model.resize_token_embeddings(len(tokenizer))
@@ -91,7 +95,7 @@ model = {loader}.from_pretrained({arguments})
     else:
         history = replace(history, base_name=name, base_revision=str(revision or ""))
     if history.nf4_dtype:
-        usage += _QLORA
+        usage += _QLORA_EXPERTS if options.get("target_parameters") else _QLORA
     usage += model_card.describe_prompt(history, has_defaults=has_defaults)
     return model_card.build_card(summary, usage, metadata, history)
 

@@ -14,6 +14,7 @@ In this module, "ours" refers to tokenmill's tensor names and "theirs" to those 
   become one adapter of a higher rank.
 * An adapter for the decoder of a multimodal model uses that model's names,
   ``model.language_model.layers.N``.
+* Routers and routed experts are PEFT's ``target_parameters``; see ``adapter_experts``.
 * Of Gemma 4's per-layer embeddings, only the rows of new tokens are stored, as PEFT's trainable tokens.
 
 ``tools.compare.alignment`` checks both writing and merging against PEFT.
@@ -34,8 +35,19 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.alignment.adapter_base import check_base
 from tokenmill.alignment.adapter_embeddings import EMBED, HEAD, EmbeddingChanges, resize_table
+from tokenmill.alignment.adapter_experts import (
+    PREFIX,
+    Factors,
+    is_routed,
+    is_router,
+    name_in_memory,
+    stack_factors,
+    take_expert_factors,
+)
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import adaptable_layers
+from tokenmill.alignment.lora_experts import list_expert_matrices
+from tokenmill.alignment.lora_targets import is_adapted, is_quantized, name_layer
 from tokenmill.alignment.new_tokens import (
     TOKENS_NAME,
     choose_tokenizer,
@@ -63,6 +75,7 @@ from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, text_only_name
 from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.lora_factors import add_product, find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -87,7 +100,6 @@ _log = logging.getLogger("tokenmill.alignment")
 
 CONFIG_NAME = "adapter_config.json"
 WEIGHTS_NAME = "adapter_model.safetensors"
-_PREFIX = "base_model.model."
 _WRAPPED = re.compile(r"\.(?:modules_to_save|(?:token_adapter\.)?base_layer)(?=\.(?:weight|bias)$)")
 """The part of a key that comes from one of PEFT's wrappers around a saved module."""
 _PER_LAYER = "embed.per_layer.embed.weight"
@@ -106,14 +118,19 @@ _VARIANTS = (
 _PLAIN_INITIALIZATIONS = ("true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora")
 """Values of PEFT's ``init_lora_weights`` that are known to leave the base model unchanged, in lower case."""
 _PICKLED_WEIGHTS_NAME = "adapter_model.bin"
-Factors = dict[str, tuple[Tensor, Tensor]]
-"""The LoRA factors B and A for each of our weight matrices, by name. Merging adds B @ A to the matrix."""
 
 
-def _layer_names(config: TransformerConfig) -> list[str]:
-    """Return the names of the model's layers that can take an adapter."""
+def _list_matrices(config: TransformerConfig, *, has_experts: bool) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each matrix that can take an adapter, by name.
+
+    ``has_experts`` is the option ``lora.experts``.
+    """
     with torch.device("meta"):
-        return list(adaptable_layers(Transformer(config)))
+        model = Transformer(config)
+    names = [f"{name}.weight" for name in adaptable_layers(model)]
+    if has_experts:
+        names += list_expert_matrices(model)
+    return {name: tuple(model.get_parameter(name).shape) for name in names}
 
 
 def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]:
@@ -123,20 +140,58 @@ def check_layers(config: TransformerConfig, lora: LoraConfig) -> tuple[str, ...]
         ConfigError: the model lacks a layer that ``lora`` names, or has none that can take an adapter.
         FormatError: the model is of no family that PEFT knows.
     """
-    known = {name.rpartition(".")[2] for name in _layer_names(config)}
+    if lora.experts:
+        _check_has_experts(config)
+    matrices = _list_matrices(config, has_experts=lora.experts)
+    known = set(map(name_layer, matrices))
     for name in set(lora.layers) - known:
+        if name in map(name_layer, _list_matrices(config, has_experts=True)):
+            what = f"in this model, the layer {name} belongs to the mixture of experts"
+            raise ConfigError(what, where="lora.layers", fix="add --lora-experts")
         raise unknown("layer", name, known, "lora.layers")
     if not known and config.whole is not None:
         what = f"{config.whole.title} has no plain linear layer in its blocks that could take an adapter"
         raise ConfigError(what, where="lora", fix="--set jobs.JOB.config.lora=null")
     tensor_table(config)
     mixer = config.recurrent or config.attention_mixer
-    return tuple(
+    warnings = [
         f"PEFT cannot load an adapter on the layer {name} ({published}) of {mixer.title}, but merge-adapter "
         f"can. To use the adapter in PEFT, train with lora.layers=[{', '.join(mixer.lora_layers)}]"
         for name, published in mixer.refused_by_peft.items()
         if name in (lora.layers or known)
-    )
+    ]
+    if not lora.experts:
+        adapted = [shape for name, shape in matrices.items() if is_adapted(name, len(shape), lora.layers)]
+        warnings += _warn_of_frozen_experts(config, sum(map(math.prod, adapted)))
+    return tuple(warnings)
+
+
+def _check_has_experts(config: TransformerConfig) -> None:
+    """Raise ConfigError unless the model has routed experts that can take adapters."""
+    if config.whole is not None:
+        what = f"routed experts get adapters only in tokenmill's own families, not in {config.whole.title}"
+    elif not any(map(config.has_experts, range(config.num_layers))):
+        what = "the model has no routed experts that could take adapters"
+    else:
+        return
+    raise ConfigError(what, where="lora.experts", fix="use --lora or --qlora without --lora-experts")
+
+
+def _warn_of_frozen_experts(config: TransformerConfig, num_adapted: int) -> list[str]:
+    """Return a warning with the share of the weights that have adapters, if the model has routed experts."""
+    if config.is_whole:
+        has_experts = any(len(shape) == 3 and "experts" in name for name, shape in shapes_of(config).items())
+        advice = "They can get adapters only in tokenmill's own families"
+    else:
+        has_experts = any(map(config.has_experts, range(config.num_layers)))
+        advice = "Add --lora-experts to include them"
+    if not has_experts:
+        return []
+    percent = 100 * num_adapted / config.num_parameters
+    return [
+        f"LoRA adapts {percent:.3g} % of the model's weights. The routed experts get no adapters, and QLoRA "
+        f"does not quantize them. {advice}"
+    ]
 
 
 def write_adapter(
@@ -182,11 +237,19 @@ def build_adapter(
         base: the checkpoint that training started from. The adapter records its origin and new tokens.
     """
     tensors, ranks = {}, {}
-    for text_only, factor_b, factor_a in _their_factors(config, ours):
-        module = multimodal_name(text_only) if is_multimodal else text_only
-        tensors[f"{_PREFIX}{module}.lora_A.weight"] = factor_a
-        tensors[f"{_PREFIX}{module}.lora_B.weight"] = factor_b.contiguous()
-        ranks[module] = len(factor_a)
+    parameters = []
+    rename = multimodal_name if is_multimodal else str
+    for parameter, text_only, factor_b, factor_a in [
+        *_their_factors(config, ours),
+        *stack_factors(config, ours),
+    ]:
+        module = rename(text_only)
+        tensors[f"{PREFIX}{module}.lora_A.weight"] = factor_a
+        tensors[f"{PREFIX}{module}.lora_B.weight"] = factor_b.contiguous()
+        if parameter:
+            parameters.append(rename(parameter))
+        else:
+            ranks[module] = len(factor_a)
     is_transposed = any(parts[0].is_transposed for parts in tensor_table(config).values())
     # PEFT matches ``target_modules`` by the last part of a name, so use full names where that is ambiguous.
     # Experts and encoders reuse the names of other modules, and GPT-2 has two modules called c_proj.
@@ -201,13 +264,15 @@ def build_adapter(
         "rank_pattern": higher_ranks,
         "alpha_pattern": {module: lora.alpha * rank / lora.rank for module, rank in higher_ranks.items()},
     }
+    if parameters:
+        options["target_parameters"] = sorted(parameters)
     if lora.dropout:
         options["lora_dropout"] = lora.dropout
     if is_transposed:
         options["fan_in_fan_out"] = True
     saved, saved_options = _their_embeddings(config, ours, lora, base)
     for name, value in saved.items():
-        tensors[_PREFIX + (multimodal_name(name) if is_multimodal else name)] = value
+        tensors[PREFIX + (multimodal_name(name) if is_multimodal else name)] = value
     options |= saved_options | _name_base(base)
     weights = safetensors.torch.save(tensors, metadata={"format": "pt"})
     files = {WEIGHTS_NAME: weights, CONFIG_NAME: storage.dump_json(options, indent=2)}
@@ -249,13 +314,13 @@ def _their_embeddings(
     tensors = {}
     options: dict[str, Any] = {}
     for name in lora.saved_weights(is_tied=config.tied_embeddings):
-        key = _saved_keys(config)[name].removeprefix(_PREFIX)
+        key = _saved_keys(config)[name].removeprefix(PREFIX)
         tensors[key] = ours[EMBED if config.tied_embeddings else name].clone()
         options.setdefault("modules_to_save", []).append(key.split(".")[-2])
         if name == HEAD:  # PEFT replaces the whole module, so it also needs the bias, which was not trained
             for bias, bias_key in _find_head_bias(config).items():
                 value = ours[bias] if base is None else base.read(exact_name(base, f"model.{bias}"))
-                tensors[bias_key.removeprefix(_PREFIX)] = value.clone()
+                tensors[bias_key.removeprefix(PREFIX)] = value.clone()
     if lora.modules_to_save and config.tied_embeddings:
         options["ensure_weight_tying"] = True
     if base is not None and config.per_layer_size and NEW_TOKENS_KEY in base.state.extra:
@@ -272,9 +337,9 @@ def _saved_keys(config: TransformerConfig) -> dict[str, str]:
     embedding = next(iter(tensor_table(config)))
     if config.is_whole:
         paths = load_with_torch("whole.tensors").list_paths(replace(config, tied_embeddings=False))
-        return {EMBED: _PREFIX + embedding, HEAD: _PREFIX + paths[HEAD][0]}
+        return {EMBED: PREFIX + embedding, HEAD: PREFIX + paths[HEAD][0]}
     # PEFT uses the module's name, which is lm_head even if the weight files use another name (GPT-NeoX).
-    return {EMBED: _PREFIX + embedding, HEAD: f"{_PREFIX}lm_head.weight"}
+    return {EMBED: PREFIX + embedding, HEAD: f"{PREFIX}lm_head.weight"}
 
 
 def _find_head_bias(config: TransformerConfig) -> dict[str, str]:
@@ -286,41 +351,50 @@ def _find_head_bias(config: TransformerConfig) -> dict[str, str]:
         return {}
     key = _saved_keys(config)[HEAD].removesuffix("weight") + "bias"
     paths = load_with_torch("whole.tensors").list_paths(config)
-    return {name: key for name, their_paths in paths.items() if key.removeprefix(_PREFIX) in their_paths}
+    return {name: key for name, their_paths in paths.items() if key.removeprefix(PREFIX) in their_paths}
 
 
 def _factor_table(config: TransformerConfig) -> dict[str, tuple[TensorPart, ...]]:
-    """Return ``tensor_table`` for the B factors, which are [outputs, rank] even for transposed weights."""
+    """Return ``tensor_table`` for the B factors, which are [outputs, rank] even for transposed weights.
+
+    The routed experts are left to ``adapter_experts``.
+    """
     return {
         name: tuple(replace(part, is_transposed=False) for part in parts)
         for name, parts in tensor_table(config).items()
+        if not is_routed(config, parts[0])
     }
 
 
 def _their_factors(
     config: TransformerConfig, ours: Mapping[str, Tensor]
-) -> Iterator[tuple[str, Tensor, Tensor]]:
-    """Yield the module name and the factors B and A for each adapted module of transformers."""
+) -> Iterator[tuple[str, str, Tensor, Tensor]]:
+    """Yield PEFT's parameter name, module name, B and A for each adapted module of transformers.
+
+    The parameter name is empty except for a router, which in transformers is not a linear layer.
+    """
     shapes = shapes_of(config)
     for theirs, parts in _factor_table(config).items():
-        layers = {part.name: part.name.removesuffix(".weight") for part in parts}
-        factors_a = [ours[f"{layer}.lora_a"] for layer in layers.values() if f"{layer}.lora_a" in ours]
-        if factors_a:
-            # To fuse several layers, stack their A factors and put their B factors on a block diagonal. A
-            # layer without an adapter contributes a B of rank 0.
-            factors_b = {
-                name: ours.get(f"{layer}.lora_b", factors_a[0].new_zeros(shapes[name][0], 0))
-                for name, layer in layers.items()
-            }
-            diagonal = torch.block_diag(*factors_b.values())  # type: ignore[no-untyped-call]  # torch's
-            num_rows = [len(factor) for factor in factors_b.values()]
-            padded_b = dict(zip(factors_b, torch.split(diagonal, num_rows), strict=True))
-            factor_b = join_parameters(parts, fold_mup_factors(config, padded_b.__getitem__))
-            yield theirs.removesuffix(".weight"), factor_b, torch.cat(factors_a)
+        names = {part.name: find_factor_names(part.name, ours) for part in parts}
+        factors_a = [ours[pair[1]] for pair in names.values() if pair]
+        if not factors_a:
+            continue
+        # To fuse several layers, stack their A factors and put their B factors on a block diagonal. A layer
+        # without an adapter contributes a B of rank 0.
+        factors_b = {
+            name: ours[pair[0]] if pair else factors_a[0].new_zeros(shapes[name][0], 0)
+            for name, pair in names.items()
+        }
+        diagonal = torch.block_diag(*factors_b.values())  # type: ignore[no-untyped-call]  # torch's
+        num_rows = [len(factor) for factor in factors_b.values()]
+        padded_b = dict(zip(factors_b, torch.split(diagonal, num_rows), strict=True))
+        factor_b = join_parameters(parts, fold_mup_factors(config, padded_b.__getitem__))
+        parameter = name_in_memory(theirs) if is_router(config, parts[0]) else ""
+        yield parameter, (parameter or theirs).removesuffix(".weight"), factor_b, torch.cat(factors_a)
 
 
 def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
-    """Read an adapter's LoRA factors for the linear layers of a model.
+    """Read an adapter's LoRA factors for the linear layers, routers and routed experts of a model.
 
     ``read_saved`` reads the layers that the adapter replaces as a whole.
 
@@ -336,25 +410,27 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
     for key in embedding_keys:
         del tensors[key]
     if config.per_layer_size:
-        tensors.pop(_PREFIX + _PER_LAYER_ROWS, None)
-    left_out = sorted(key for key in tensors if is_left_out(key.removeprefix(_PREFIX)))
+        tensors.pop(PREFIX + _PER_LAYER_ROWS, None)
+    left_out = sorted(key for key in tensors if is_left_out(key.removeprefix(PREFIX)))
     if left_out and not config.is_whole:
         tensors = {key: tensors[key] for key in tensors.keys() - left_out}
         message = "%s: only the text decoder is merged, without %d tensors of other parts, such as %s"
         _log.warning(message, where, len(left_out), left_out[0])
     shapes = shapes_of(config)
-    factors = {}
+    factors = take_expert_factors(config, shapes, tensors, functools.partial(_scale, options))
     mup_factor = fold_mup_factors(config, lambda _: torch.ones((), dtype=torch.float64))
     for theirs, parts in _factor_table(config).items():
-        module = theirs.removesuffix(".weight")
-        keys = [f"{_PREFIX}{module}.lora_{side}.weight" for side in "AB"]
+        module = target = theirs.removesuffix(".weight")
+        if is_router(config, parts[0]):
+            module, target = _name_router(module, options, tensors)
+        keys = [f"{PREFIX}{module}.lora_{side}.weight" for side in "AB"]
         has_factors = all(key in tensors for key in keys)
         if not has_factors or tensors[keys[0]].shape[1:] != shapes[parts[0].name][1:]:
             continue
         factor_a, factor_b = (tensors.pop(key).double() for key in keys)
         # Split the B factor of a fused module into one for each of our layers. They share the A factor.
         b_shapes = {part.name: (shapes[part.name][0], len(factor_a)) for part in parts}
-        scaled_b = {theirs: factor_b * _scale(options, module, len(factor_a))}
+        scaled_b = {theirs: factor_b * _scale(options, target, len(factor_a))}
         for name, layer_b in assemble_parameters(
             {theirs: parts}, b_shapes, scaled_b.__getitem__, where=where
         ):
@@ -363,11 +439,22 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         raise FormatError(
             "the adapter has tensors that do not fit the model",
             where=where,
-            expected="lora_A and lora_B tensors for the model's linear layers",
+            expected="lora_A and lora_B tensors for the model's linear layers and experts",
             got=", ".join(f"{name} {list(tensors[name].shape)}" for name in sorted(tensors)[:2]) or "none",
             fix="pass the model that the adapter was trained on, or merge with PEFT's merge_and_unload()",
         )
     return factors
+
+
+def _name_router(stored: str, options: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> tuple[str, str]:
+    """Return a router's module in an adapter, and the name that the adapter's ``alpha_pattern`` must match.
+
+    ``stored`` is the module's name in the weight files, which transformers 4 also used in memory.
+    """
+    module = stored if f"{PREFIX}{stored}.lora_A.weight" in tensors else name_in_memory(stored)
+    endings = tuple(f".{target}" for target in options.get("target_parameters") or ())
+    is_parameter = any(f".{name}.weight".endswith(endings) for name in (module, multimodal_name(module)))
+    return module, f"{module}.weight" if is_parameter else module
 
 
 def read_saved(pieces: Sequence[Piece], config: TransformerConfig) -> dict[str, Tensor]:
@@ -437,7 +524,7 @@ def _read_tables(
         return resize_table(source.read(exact_name(source, f"model.{name}")), merged_config.vocab_size)
 
     def scale(name: str, module: str, rank: int) -> float:
-        return _scale(changes.options, module.removeprefix(_PREFIX), rank) / float(mup_factor(name))
+        return _scale(changes.options, module.removeprefix(PREFIX), rank) / float(mup_factor(name))
 
     old_shapes = shapes_of(base_config)
     resized = {name for name, shape in shapes_of(merged_config).items() if shape != old_shapes[name]}
@@ -465,7 +552,7 @@ def _read_per_layer(pieces: Sequence[Piece], source: Checkpoint, vocab_size: int
     The result is keyed by tokenmill's tensor name. It is empty if the adapter replaces no rows.
     """
     options, tensors, where = _open(pieces, TransformerConfig(**source.state.model))
-    if (rows := tensors.get(_PREFIX + _PER_LAYER_ROWS)) is None:
+    if (rows := tensors.get(PREFIX + _PER_LAYER_ROWS)) is None:
         return {}
     table = resize_table(source.read(exact_name(source, f"model.{_PER_LAYER}")), vocab_size)
     try:
@@ -535,7 +622,7 @@ def _open(
 
 
 def _text_only_key(key: str) -> str:
-    return _PREFIX + text_only_name(key.removeprefix(_PREFIX)) if key.startswith(_PREFIX) else key
+    return PREFIX + text_only_name(key.removeprefix(PREFIX)) if key.startswith(PREFIX) else key
 
 
 def _scale(options: Mapping[str, Any], module: str, rank: int) -> float:
@@ -639,7 +726,8 @@ def merge_adapter(
 
     # Check that the adapter belongs to this base model, and choose the merged model's tokenizer.
     defaults = adapter_tokenizer.special.prompt_defaults if adapter_tokenizer else PromptDefaults()
-    plan = _plan_merge(config, job, original_source, _read_history(urls, defaults))
+    history = _read_history(urls, defaults)
+    plan = _plan_merge(config, job, original_source, history)
     chosen, warnings = choose_tokenizer(tokenizer, adapter_tokenizer, merged_config.vocab_size)
 
     # Drop the metadata that no longer describes the merged weights, and add the new history.
@@ -660,7 +748,11 @@ def merge_adapter(
         saved |= _read_per_layer(pieces, source, merged_config.vocab_size)
     rounded: dict[str, torch.dtype] = {}
     if plan.nf4_dtype:
-        rounded = {f"{name}.weight": plan.nf4_dtype for name in _layer_names(merged_config)}
+        # Only tokenmill records its quantization. bitsandbytes leaves stacks of experts unquantized.
+        has_experts = bool(history.nf4_dtype) and any(factor_b.ndim == 3 for factor_b, _ in factors.values())
+        matrices = _list_matrices(merged_config, has_experts=has_experts)
+        linear = _list_matrices(merged_config, has_experts=False)
+        rounded = {name: plan.nf4_dtype for name in matrices if name in linear or is_quantized(name)}
     return MergedModel(
         weights=_merged_weights(source, factors, rounded, saved),
         state=replace(source.state, model=model, extra=extra),
@@ -768,7 +860,7 @@ def _change_norm(source: Checkpoint, factors: Factors, saved: Mapping[str, Tenso
 
     ‖B A‖² is computed as the sum of BᵀB ⊙ A Aᵀ, which avoids forming B A.
     """
-    total = sum(float(((b.T @ b) * (a @ a.T)).sum()) for b, a in factors.values())
+    total = sum(float(((b.mT @ b) * (a @ a.mT)).sum()) for b, a in factors.values())
     for name, value in saved.items():
         if f"model.{name}" in source.names:
             before = resize_table(source.read(f"model.{name}").float(), len(value))
@@ -789,9 +881,11 @@ def _merged_weights(
     for name in [name for name in names if name not in saved]:
         # QLoRA quantized the weights that the model was loaded with, which are not the master weights.
         stored = source.read(f"model.{name}" if name in rounded else exact_name(source, f"model.{name}"))
-        weight = unpacked(pack(stored, "nf4"), dtype=rounded[name]) if name in rounded else stored
+        weight = stored
+        if name in rounded:
+            weight = unpacked(pack(stored.flatten(0, -2), "nf4"), dtype=rounded[name]).view(stored.shape)
         if name in factors:
-            weight = weight.double().addmm(*factors[name])
+            weight = add_product(weight.double(), *factors[name])
         # bfloat16 would round a small change away
         dtype = torch.promote_types(stored.dtype, torch.float32) if name in factors else stored.dtype
         source.limit_mapped_memory()

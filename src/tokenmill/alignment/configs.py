@@ -55,7 +55,13 @@ class LoraConfig:
     layers: tuple[str, ...] = ()
     """The layers of each block that get adapters: query, key, value, output, gate, up, down.
 
-    Empty: all layers, except the output layer of Mamba-2, on which PEFT refuses an adapter.
+    Empty: all layers, except the output layer of Mamba-2, on which PEFT refuses an adapter. With ``experts``,
+    the list may also name ``router``.
+    """
+    experts: bool = added(False)
+    """Also give every routed expert of a mixture of experts an adapter. QLoRA then quantizes them too.
+
+    The router and the shared expert's down matrix get adapters as well, unless ``layers`` leaves them out.
     """
     merge: bool = measurement(True)
     """Also write a checkpoint with the adapters merged into the weights."""
@@ -74,6 +80,14 @@ class LoraConfig:
     def __post_init__(self) -> None:
         check_range(self, "rank", "alpha", above=0, finite=True)
         check_range(self, "dropout", at_least=0, below=1)
+        if self.experts and self.dropout:
+            raise ConfigError(
+                "adapters on routed experts cannot have dropout, since PEFT could not load them",
+                where="lora.dropout",
+                expected="0 with lora.experts",
+                got=str(self.dropout),
+                fix="--lora-dropout 0",
+            )
 
     def saved_weights(self, *, is_tied: bool) -> tuple[str, ...]:
         """Return the names of the weights that are trained in full."""
@@ -105,6 +119,11 @@ class ModelOptions(ComputeOptions):
                 where="parallel.compile",
                 expected="false",
             )
+
+    @property
+    def quantizes_experts(self) -> bool:
+        """Whether the job stores the routed experts of its models in NF4."""
+        return False
 
     def work(self, inputs: Collection[str]) -> Work:
         """Describe the models and batches that the job holds, for its memory estimate.
@@ -283,6 +302,11 @@ class TuningConfig(ModelOptions, LoopOptions):
                 "z-loss is only supported in pretraining", where="optimizer.z_loss", expected="0"
             )
 
+    @property
+    def quantizes_experts(self) -> bool:
+        """Whether the job stores the routed experts of its models in NF4."""
+        return self.nf4 and self.lora is not None and self.lora.experts
+
     def steps_for(self, num_examples: int) -> int:
         """Return the number of training steps for a data set of ``num_examples`` examples."""
         return self.num_steps or math.ceil(self.num_epochs * num_examples / self.batch_size)
@@ -364,7 +388,13 @@ class TuningConfig(ModelOptions, LoopOptions):
         )
         if (lora := self.lora) is None:
             return work
-        return replace(work, lora_rank=lora.rank, lora_layers=lora.layers, lora_saved=lora.modules_to_save)
+        return replace(
+            work,
+            lora_rank=lora.rank,
+            lora_layers=lora.layers,
+            lora_saved=lora.modules_to_save,
+            lora_experts=lora.experts,
+        )
 
     def ports(self) -> Ports:
         """Inputs and outputs of the job."""

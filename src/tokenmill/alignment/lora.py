@@ -1,6 +1,7 @@
 """LoRA: linear layers with a frozen matrix and a low-rank update, y = x Wᵀ + (α / r) x Aᵀ Bᵀ.
 
-``alignment.weights`` puts these layers into a model when it loads a checkpoint.
+``alignment.weights`` puts these layers into a model when it loads a checkpoint. ``lora_experts`` has the
+modules for a mixture of experts.
 
 LoRA: arXiv:2106.09685, section 4.1. QLoRA, in which W is stored in NF4: arXiv:2305.14314, section 3.
 
@@ -23,6 +24,7 @@ from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
 from tokenmill.models.layers.protocol import load_with_torch
+from tokenmill.models.lora_factors import add_product
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout, Placement
@@ -34,13 +36,17 @@ if TYPE_CHECKING:
 
 __all__: list[str] = []
 
+_MAX_READ_VALUES = 2**24
+"""The matrices of experts are read and quantized in parts of about this many values."""
 
-class FrozenLinear(nn.Module):
-    """A linear layer with a frozen weight matrix, to which a LoRA adapter can be added.
+
+class FrozenMatrix(nn.Module):
+    """A frozen weight matrix, or a stack of one matrix per expert, to which a LoRA adapter can be added.
 
     Args:
-        layer: the layer that this one replaces. Its weight values are not read.
-        name: that layer's name in the model.
+        placeholder: a tensor with the shape and dtype of this rank's shard. Its values are not read.
+        place: the position of this rank's shard in the whole matrix.
+        name: the matrix's name in the model, before this module replaces it.
         source: the checkpoint from which the matrix is read.
         layout: this rank's process groups.
         nf4: store the matrix in 4-bit NF4.
@@ -48,10 +54,189 @@ class FrozenLinear(nn.Module):
 
     Attributes:
         weight: this rank's shard of W. With ``nf4`` each row holds bytes: its codes, then its scales.
+        matrix_name: the name of W in checkpoints, without ``model.``.
         place: the position of this rank's shard in the whole matrix.
         placements: the placement of each parameter, by name.
+        is_nf4: whether W is stored in NF4.
+        is_row: whether tensor parallelism shards the inputs of W, and not its outputs.
         scale: α / r, or 0 if there is no adapter or it is switched off.
         dropout: the dropout on the adapter's input, if any.
+    """
+
+    def __init__(
+        self,
+        placeholder: Tensor,
+        place: Placement,
+        name: str,
+        source: Checkpoint,
+        layout: Layout,
+        *,
+        nf4: bool,
+        is_deferred: bool,
+    ) -> None:
+        super().__init__()
+        self._layout = layout
+        self._dtype = placeholder.dtype
+        self._shape = placeholder.shape
+        self.matrix_name = name
+        self.place = place
+        self.placements = {"weight": place}
+        self.is_nf4 = nf4
+        self.is_row = False
+        self.scale = 0.0
+        self.dropout: AdapterDropout | None = None
+        owned_start = place.offset[-1]
+        owned_end = owned_start + self._shape[-1]
+        # This rank owns the columns owned_start:owned_end, and reads the columns read_start:read_end.
+        read_start = owned_start
+        read_end = owned_end
+        if nf4:
+            # Read whole quantization blocks, so that rounding does not depend on how the columns are sharded.
+            read_start = owned_start - owned_start % BLOCK
+            read_end = min(owned_end + -owned_end % BLOCK, place.shape[-1])
+        self._read_columns = range(read_start, read_end)
+        self._columns = slice(owned_start - read_start, owned_end - read_start)
+        self._num_blocks = -(-(read_end - read_start) // BLOCK)
+        stored = torch.empty(self._shape, dtype=self._dtype, device="meta")
+        if nf4:
+            # A block takes half a byte for each value, plus one float32 scale.
+            width = self._num_blocks * (BLOCK // 2 + torch.float32.itemsize)
+            stored = stored.new_empty(*self._shape[:-1], width, dtype=torch.uint8)
+            self.placements["weight"] = replace(
+                place, shape=(*place.shape[:-1], width), offset=(*place.offset[:-1], 0)
+            )
+        if not is_deferred:
+            stored = self.read_box(source, self.placements["weight"].offset, tuple(stored.shape))
+        self.weight = nn.Parameter(stored, requires_grad=False)
+        release_freed_memory()
+
+    def read_box(self, source: Checkpoint, offset: Shape, shape: Shape) -> Tensor:
+        """Read a rectangular part of ``weight`` from the checkpoint onto this rank's device.
+
+        ``offset`` uses the same coordinates as ``placements["weight"]``.
+        """
+        device = self._layout.everyone.device
+        if not self.is_nf4:
+            return source.read(f"model.{self.matrix_name}", offset=offset, shape=shape).to(
+                device, self._dtype
+            )
+        if len(shape) == 2:
+            return self._read_nf4(source, offset, shape)
+        # Quantize a few experts at a time, so that the device never holds the whole stack unquantized.
+        stack = torch.empty(shape, dtype=torch.uint8, device=device)
+        num_at_once = max(1, _MAX_READ_VALUES // (shape[1] * len(self._read_columns)))
+        for first in range(0, shape[0], num_at_once):
+            part = stack[first : first + num_at_once]
+            part.copy_(self._read_nf4(source, (offset[0] + first, *offset[1:]), tuple(part.shape)))
+            source.limit_mapped_memory()
+        return stack
+
+    def _read_nf4(self, source: Checkpoint, offset: Shape, shape: Shape) -> Tensor:
+        """Read and quantize whole rows of this rank's shard, and return the requested bytes of each row."""
+        columns = self._read_columns
+        values = source.read(
+            f"model.{self.matrix_name}",
+            offset=(*offset[:-1], columns.start),
+            shape=(*shape[:-1], len(columns)),
+        )
+        packed = pack(values.to(self._layout.everyone.device).flatten(0, -2), "nf4")
+        rows = torch.cat([packed.values, packed.scales.view(torch.uint8)], dim=1)
+        return rows[:, offset[-1] : offset[-1] + shape[-1]].view(shape)
+
+    def add_adapter(self, config: LoraConfig, seed: int) -> None:
+        """Add A, uniform within ±1/√inputs as in PEFT, and B, which is zero."""
+        self._add_a(config, seed)
+        self._add_b(config)
+
+    def _add_a(self, config: LoraConfig, seed: int) -> None:
+        """Add the factor A [..., rank, inputs] and its dropout."""
+        *num_experts, _, num_columns = self.place.shape
+        *first_expert, _, column = self.place.offset
+        whole_shape = (*num_experts, config.rank, num_columns)
+        # Every rank samples the whole of A from the same seed, so sharding does not change its values.
+        layer_name = self.matrix_name.removesuffix(".weight")
+        generator = torch.Generator().manual_seed(zlib.crc32(f"{seed}:{layer_name}".encode()))
+        full_a = (2 * torch.rand(whole_shape, generator=generator) - 1) * num_columns**-0.5
+        local_columns = slice(column, column + self._shape[-1])
+        local_a = full_a[..., local_columns]
+        if first_expert:
+            local_a = local_a.narrow(0, first_expert[0], self._shape[0])
+        local_a = local_a.clone(memory_format=torch.contiguous_format)
+        self.lora_a = nn.Parameter(local_a.to(self._layout.everyone.device, self._dtype))
+        placement = self.place if self.is_row else self._place_replicated()
+        self.placements["lora_a"] = replace(placement, shape=whole_shape, offset=(*first_expert, 0, column))
+        if config.dropout:
+            from tokenmill.alignment.dropout import AdapterDropout  # deferred: dropout is rarely used
+
+            seeds = torch.randint(2**32, (num_columns,), generator=generator)[local_columns]
+            self.dropout = AdapterDropout(config.dropout, seeds.to(self.lora_a.device))
+
+    def _add_b(self, config: LoraConfig) -> None:
+        """Add the factor B [..., outputs, rank], and switch the adapter on."""
+        device = self._layout.everyone.device
+        self.lora_b = nn.Parameter(
+            torch.zeros(*self._shape[:-1], config.rank, dtype=self._dtype, device=device)
+        )
+        placement = self._place_replicated() if self.is_row else self.place
+        self.placements["lora_b"] = replace(
+            placement, shape=(*self.place.shape[:-1], config.rank), offset=(*self.place.offset[:-1], 0)
+        )
+        self.scale = config.alpha / config.rank
+
+    def _place_replicated(self) -> Placement:
+        """Return the reductions and the owner of the factor that every tensor parallel rank has."""
+        return replace(self.place, sums=("tp",), is_owner=self._layout.tp.rank == 0)
+
+    @property
+    def factor_a(self) -> Tensor:
+        """The factor A of the adapter, which may belong to another matrix."""
+        return self.lora_a
+
+    def matrix(self) -> Tensor:
+        """Return this rank's shard of W, dequantized if it is stored in NF4."""
+        return self.dequantize(self.weight.detach())
+
+    def dequantize(self, stored: Tensor) -> Tensor:
+        """Return this rank's shard of W, given the values of ``weight``."""
+        if not self.is_nf4:
+            return stored
+        code_bytes = self._num_blocks * BLOCK // 2
+        rows = stored.flatten(0, -2)
+        codes = rows[:, :code_bytes].contiguous()
+        scales = rows[:, code_bytes:].contiguous().view(torch.float32)
+        packed = PackedWeight("nf4", codes, scales, scales[:, :0], len(self._read_columns))
+        return unpacked(packed, dtype=self._dtype)[:, self._columns].view(self._shape)
+
+    @torch.no_grad()
+    def merged(self) -> Tensor:
+        """Return this rank's shard of W + (α / r) B A."""
+        if not self.scale:
+            return self.matrix()
+        return add_product(self.matrix(), self.lora_b, self.factor_a, self.scale)
+
+    @torch.no_grad()
+    def change(self) -> Tensor:
+        """Return this rank's shard of (α / r) B A, on the CPU and in at least float32.
+
+        Added in bfloat16, a change of less than 1 / 512 of a weight would be rounded away.
+        """
+        dtype = torch.promote_types(self._dtype, torch.float32)
+        return (self.scale * self.lora_b.to("cpu", dtype)) @ self.factor_a.to("cpu", dtype)
+
+    def multiply(self, inputs: Tensor) -> Tensor:
+        """Apply this rank's shards of a single frozen matrix and of its adapter."""
+        outputs: Tensor = apply(_FrozenProduct, inputs, self)
+        if not self.scale:
+            return outputs
+        linear = self.dropout.linear if self.dropout else functional.linear
+        return outputs + functional.linear(linear(inputs, self.lora_a) * self.scale, self.lora_b)
+
+
+class FrozenLinear(FrozenMatrix):
+    """A linear layer with a frozen weight matrix.
+
+    ``layer`` is the layer that this one replaces, and ``name`` is its name in the model. The other arguments
+    are as in ``FrozenMatrix``.
     """
 
     def __init__(
@@ -64,113 +249,18 @@ class FrozenLinear(nn.Module):
         nf4: bool,
         is_deferred: bool = False,
     ) -> None:
-        super().__init__()
-        self._layout = layout
-        self._is_row = isinstance(layer, RowLinear)
-        self._dtype = layer.weight.dtype
-        self._name = name
-        self._shape = layer.weight.shape
-        self.bias = layer.bias
-        self.placements = dict(layer.placements)
-        self.scale = 0.0
-        self.dropout: AdapterDropout | None = None
-        self.place = self.placements["weight"]
-        row, owned_start = self.place.offset
-        owned_end = owned_start + self._shape[1]
-        # This rank owns the columns owned_start:owned_end, and reads the columns read_start:read_end.
-        read_start = owned_start
-        read_end = owned_end
-        if nf4:
-            # Read whole quantization blocks, so that rounding does not depend on how the columns are sharded.
-            read_start = owned_start - owned_start % BLOCK
-            read_end = min(owned_end + -owned_end % BLOCK, self.place.shape[1])
-        self._nf4 = nf4
-        self._read_columns = range(read_start, read_end)
-        self._columns = slice(owned_start - read_start, owned_end - read_start)
-        self._num_blocks = -(-(read_end - read_start) // BLOCK)
-        stored = torch.empty(self._shape, dtype=self._dtype, device="meta")
-        if nf4:
-            # A block takes half a byte for each value, plus one float32 scale.
-            width = self._num_blocks * (BLOCK // 2 + torch.float32.itemsize)
-            stored = stored.new_empty(self._shape[0], width, dtype=torch.uint8)
-            self.placements["weight"] = replace(
-                self.place, shape=(self.place.shape[0], width), offset=(row, 0)
-            )
-        if not is_deferred:
-            stored = self.read_box(source, self.placements["weight"].offset, tuple(stored.shape))
-        self.weight = nn.Parameter(stored, requires_grad=False)
-        release_freed_memory()
-
-    def read_box(self, source: Checkpoint, offset: Shape, shape: Shape) -> Tensor:
-        """Read a rectangular part of ``weight`` from the checkpoint onto this rank's device.
-
-        ``offset`` uses the same coordinates as ``placements["weight"]``.
-        """
-        name = f"model.{self._name}.weight"
-        device = self._layout.everyone.device
-        if not self._nf4:
-            return source.read(name, offset=offset, shape=shape).to(device, self._dtype)
-        columns = self._read_columns
-        values = source.read(name, offset=(offset[0], columns.start), shape=(shape[0], len(columns)))
-        packed = pack(values.to(device), "nf4")
-        rows = torch.cat([packed.values, packed.scales.view(torch.uint8)], dim=1)
-        return rows[:, offset[1] : offset[1] + shape[1]]
-
-    def add_adapter(self, config: LoraConfig, seed: int) -> None:
-        """Add A, uniform within ±1/√inputs as in PEFT, and B, which is zero."""
-        num_rows, num_columns = self.place.shape
-        row, column = self.place.offset
-        # Every rank samples the whole of A from the same seed, so sharding does not change its values.
-        generator = torch.Generator().manual_seed(zlib.crc32(f"{seed}:{self._name}".encode()))
-        full_a = (2 * torch.rand(config.rank, num_columns, generator=generator) - 1) * num_columns**-0.5
-        local_columns = slice(column, column + self._shape[1])
-        local_a = full_a[:, local_columns].contiguous()
-        self.lora_a = nn.Parameter(local_a.to(self._layout.everyone.device, self._dtype))
-        self.lora_b = nn.Parameter(self.lora_a.new_zeros(self._shape[0], config.rank))
-        self.scale = config.alpha / config.rank
-        if config.dropout:
-            from tokenmill.alignment.dropout import AdapterDropout  # deferred: dropout is rarely used
-
-            seeds = torch.randint(2**32, (num_columns,), generator=generator)[local_columns]
-            self.dropout = AdapterDropout(config.dropout, seeds.to(self.lora_a.device))
-        replicated = Placement(shape=(), offset=(), sums=("tp",), is_owner=self._layout.tp.rank == 0)
-        placement_a, placement_b = (self.place, replicated) if self._is_row else (replicated, self.place)
-        self.placements["lora_a"] = replace(placement_a, shape=(config.rank, num_columns), offset=(0, column))
-        self.placements["lora_b"] = replace(placement_b, shape=(num_rows, config.rank), offset=(row, 0))
-
-    def matrix(self) -> Tensor:
-        """Return this rank's shard of W, dequantized if it is stored in NF4."""
-        if not self._nf4:
-            return self.weight.detach()
-        code_bytes = self._num_blocks * BLOCK // 2
-        codes = self.weight[:, :code_bytes].contiguous()
-        scales = self.weight[:, code_bytes:].contiguous().view(torch.float32)
-        packed = PackedWeight("nf4", codes, scales, scales[:, :0], len(self._read_columns))
-        return unpacked(packed, dtype=self._dtype)[:, self._columns]
-
-    @torch.no_grad()
-    def merged(self) -> Tensor:
-        """Return this rank's shard of W + (α / r) B A."""
-        return (
-            self.matrix().addmm(self.lora_b, self.lora_a, alpha=self.scale) if self.scale else self.matrix()
+        place = layer.placements["weight"]
+        super().__init__(
+            layer.weight, place, f"{name}.weight", source, layout, nf4=nf4, is_deferred=is_deferred
         )
-
-    @torch.no_grad()
-    def change(self) -> Tensor:
-        """Return this rank's shard of (α / r) B A, on the CPU and in at least float32.
-
-        Added in bfloat16, a change of less than 1 / 512 of a weight would be rounded away.
-        """
-        dtype = torch.promote_types(self._dtype, torch.float32)
-        return (self.scale * self.lora_b.to("cpu", dtype)) @ self.lora_a.to("cpu", dtype)
+        self.is_row = isinstance(layer, RowLinear)
+        self.bias = layer.bias
+        self.placements = {**layer.placements, **self.placements}
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Apply the frozen matrix, the adapter and the bias."""
-        outputs: Tensor = apply(_FrozenProduct, inputs, self)
-        if self.scale:
-            linear = self.dropout.linear if self.dropout else functional.linear
-            outputs = outputs + functional.linear(linear(inputs, self.lora_a) * self.scale, self.lora_b)
-        if self._is_row:
+        outputs = self.multiply(inputs)
+        if self.is_row:
             outputs = leave(outputs, self._layout)
         return outputs if self.bias is None else outputs + self.bias
 
@@ -179,7 +269,7 @@ class _FrozenProduct(torch.autograd.Function):
     """Computes x Wᵀ. Plain autograd would keep every dequantized W in memory until the backward pass."""
 
     @staticmethod
-    def forward(ctx: Any, inputs: Tensor, layer: FrozenLinear) -> Tensor:
+    def forward(ctx: Any, inputs: Tensor, layer: FrozenMatrix) -> Tensor:
         ctx.layer = layer
         return functional.linear(inputs, layer.matrix())
 
@@ -197,7 +287,7 @@ def with_default_layers(lora: LoraConfig, sizes: TransformerConfig) -> LoraConfi
 def adaptable_layers(model: nn.Module) -> dict[str, ColumnLinear | RowLinear]:
     """Return the linear layers of the model's blocks that can take an adapter, by name.
 
-    The matrices of routed experts are not included.
+    The matrices of routers and routed experts are not layers; ``lora_experts`` handles them.
     """
     layers = {
         name: layer

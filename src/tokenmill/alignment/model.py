@@ -24,7 +24,7 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.first_step import shorten
 from tokenmill.alignment.joined_answers import SplitAnswers, has_joined
-from tokenmill.alignment.lora import FrozenLinear
+from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.alignment.microbatches import (
     Microbatch,
     balanced,
@@ -261,7 +261,7 @@ class ExampleModel(ParallelModel):
                 fix="--set jobs.JOB.inputs.reference=INPUT, where INPUT is the job's checkpoint input",
             )
         modules = [module for chunk in self.chunks for module in chunk.modules()]
-        scales = {module: module.scale for module in modules if isinstance(module, FrozenLinear)}
+        scales = {module: module.scale for module in modules if isinstance(module, FrozenMatrix)}
         for layer in scales:
             layer.scale = 0.0
         try:
@@ -515,7 +515,7 @@ class ExampleModel(ParallelModel):
 
 def _set_token_keys(chunk: Transformer, keys: Tensor | None) -> None:
     for module in chunk.modules():
-        if isinstance(module, FrozenLinear) and module.dropout:
+        if isinstance(module, FrozenMatrix) and module.dropout:
             module.dropout.token_keys = keys
 
 

@@ -8,7 +8,7 @@ from::
     frozen parameters        the checkpoint that training started from
     matrices with adapters   that checkpoint, plus the product of the LoRA factors' master weights
 
-No rank gathers master weights, except those of the small LoRA factors. A *box* is the rectangular part of a
+No rank gathers master weights, except those of the LoRA factors. A *box* is the rectangular part of a
 tensor that one rank writes.
 """
 
@@ -18,13 +18,14 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from tokenmill.alignment.lora import FrozenLinear
+from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import owned
 from tokenmill.checkpoint.tensor_files import Box
+from tokenmill.models.lora_factors import find_factor_names
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
-from tokenmill.parallel.collectives import all_reduce
+from tokenmill.parallel.collectives import Group, all_reduce
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.sharded_weights import gathered_in_turn
 from tokenmill.training.checkpointing.masters import MASTER_PREFIX, read_exact
@@ -70,8 +71,9 @@ class TunedWeights:
         """Yield the boxes that this rank writes of the complete model, with the adapters merged."""
         yield from ((name, box) for name, box in self.learned.items() if name not in self._factors)
         for chunk in self._model.chunks:
+            layers = {layer.matrix_name: layer for layer in _frozen_layers(chunk)}
             for name, box in owned(_frozen_weights(chunk), chunk.layout):
-                yield name, replace(box, values=self._restore_frozen(chunk, name, box))
+                yield name, replace(box, values=self._restore_frozen(name, box, layers.get(name)))
             buffers = tensors_to_write(local_buffers([chunk], chunk.layout))
             for name, box in boxes_of(buffers, copy=False).items():
                 yield name.removeprefix("model."), box
@@ -84,9 +86,9 @@ class TunedWeights:
                 before = self._read_source(name, box).to(box.values.dtype)
                 total += float(torch.linalg.vector_norm(before.sub_(box.values.cpu()))) ** 2
         for chunk in self._model.chunks:
-            for name, layer in _adapted_layers(chunk):
-                if layer.place.is_owner and chunk.layout.data.rank == 0:
-                    total += float(torch.linalg.vector_norm(self._adapter_change(name, layer))) ** 2
+            for layer in _frozen_layers(chunk):
+                if layer.scale and layer.place.is_owner and _replicas_of(layer.place, chunk).rank == 0:
+                    total += float(torch.linalg.vector_norm(self._adapter_change(layer))) ** 2
         return total
 
     def _read_source(self, name: str, box: Box) -> Tensor:
@@ -102,27 +104,30 @@ class TunedWeights:
         source.close()
         return values
 
-    def _restore_frozen(self, chunk: Transformer, name: str, box: Box) -> Tensor:
-        """Return a frozen parameter without bfloat16 rounding, with its adapter merged if it has one."""
-        owner, _, parameter_name = name.rpartition(".")
-        layer = chunk.get_submodule(owner)
+    def _restore_frozen(self, name: str, box: Box, layer: FrozenMatrix | None) -> Tensor:
+        """Return a frozen parameter without bfloat16 rounding, with its adapter merged if it has one.
+
+        ``layer`` is the module that holds the parameter, if that is a matrix which can take an adapter.
+        """
         values = box.values
-        is_matrix = isinstance(layer, FrozenLinear) and parameter_name == "weight"
         # An adapter on NF4 has learned to correct the quantized matrix, so keep the quantized values.
-        is_nf4 = is_matrix and chunk.get_parameter(name).dtype == torch.uint8
+        is_nf4 = layer is not None and layer.is_nf4
         if values.dtype == torch.bfloat16 and not is_nf4:
             values = self._read_source(name, box)
-        if isinstance(layer, FrozenLinear) and is_matrix and layer.scale:
-            return self._adapter_change(owner, layer).add_(values.cpu())
+        if layer is not None and layer.scale:
+            return self._adapter_change(layer).add_(values.cpu())
         return values
 
-    def _adapter_change(self, name: str, layer: FrozenLinear) -> Tensor:
+    def _adapter_change(self, layer: FrozenMatrix) -> Tensor:
         """Return this rank's shard of (α / r) B A, on the CPU."""
-        return (layer.scale * self._factors[f"{name}.lora_b"]) @ self._factors[f"{name}.lora_a"]
+        names = find_factor_names(layer.matrix_name, self._factors)
+        assert names is not None
+        factor_b, factor_a = (self._factors[name] for name in names)
+        return (layer.scale * factor_b) @ factor_a
 
     def _gather_factors(self, chunk: Transformer) -> Iterator[tuple[str, Tensor]]:
         """Yield a chunk's LoRA factors on the CPU, assembled from the rows of all data parallel ranks."""
-        if not any(_adapted_layers(chunk)):
+        if not any(layer.scale for layer in _frozen_layers(chunk)):
             return
         local_rows = {item.name: item for item in self._exact}
         places = placements(chunk)
@@ -135,7 +140,7 @@ class TunedWeights:
                     sides = zip(rows.placement.offset, places[name].offset, rows.values.shape, strict=True)
                     box = tuple(slice(first - origin, first - origin + size) for first, origin, size in sides)
                     factor[box] = rows.values
-                yield name, all_reduce(factor, chunk.layout.data).cpu()
+                yield name, all_reduce(factor, _replicas_of(places[name], chunk)).cpu()
 
 
 def _prefer_masters(held: Sequence[LocalTensor]) -> list[LocalTensor]:
@@ -150,10 +155,13 @@ def _prefer_masters(held: Sequence[LocalTensor]) -> list[LocalTensor]:
     return exact
 
 
-def _adapted_layers(chunk: Transformer) -> Iterator[tuple[str, FrozenLinear]]:
-    for name, layer in chunk.named_modules():
-        if isinstance(layer, FrozenLinear) and layer.scale:
-            yield name, layer
+def _frozen_layers(chunk: Transformer) -> list[FrozenMatrix]:
+    return [layer for layer in chunk.modules() if isinstance(layer, FrozenMatrix)]
+
+
+def _replicas_of(place: Placement, chunk: Transformer) -> Group:
+    """Return the data parallel ranks that hold the same shard of a parameter."""
+    return chunk.layout.expert_data if place.is_expert else chunk.layout.data
 
 
 def _frozen_weights(chunk: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
@@ -166,8 +174,8 @@ def _frozen_weights(chunk: Transformer) -> Iterator[tuple[str, Tensor, Placement
         for name in names:
             owner, _, parameter_name = name.rpartition(".")
             layer = chunk.get_submodule(owner)
-            if isinstance(layer, FrozenLinear) and parameter_name == "weight":
-                yield name, layer.matrix(), layer.place
+            if isinstance(layer, FrozenMatrix) and parameter_name == "weight":
+                yield layer.matrix_name, layer.matrix(), layer.place
                 continue
             parameter = chunk.get_parameter(name)
             if not parameter.requires_grad:

@@ -14,7 +14,14 @@ from torch import Tensor, nn
 
 from tokenmill import storage
 from tokenmill.alignment.configs import LoraConfig, ModelOptions
-from tokenmill.alignment.lora import FrozenLinear, adaptable_layers
+from tokenmill.alignment.lora import FrozenLinear, FrozenMatrix, adaptable_layers
+from tokenmill.alignment.lora_experts import (
+    FrozenExperts,
+    QuantizedExperts,
+    freeze_experts,
+    replace_parameter,
+)
+from tokenmill.alignment.lora_targets import is_adapted
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
@@ -89,13 +96,15 @@ def load_chunk(
         model.head = None
     fill_buffers(set_dtype(model, dtype), device)
     # With LoRA or NF4, replace the linear layers by frozen ones, which read their matrices themselves.
-    frozen = {}
+    frozen: dict[str, FrozenMatrix] = {}
     if role.lora or options.nf4:
         for name, layer in adaptable_layers(model).items():
             frozen[name] = FrozenLinear(
                 layer, name, source, model.layout, nf4=options.nf4, is_deferred=groups is not None
             )
             model.set_submodule(name, frozen[name])
+    if options.quantizes_experts or (role.lora and role.lora.experts):
+        frozen |= freeze_experts(model, source, nf4=options.nf4, is_deferred=groups is not None)
     # Read the remaining tensors. Sharded parameters are read last, once all layers are in place.
     _read_buffers(model, source)
     if groups is None:
@@ -105,8 +114,8 @@ def load_chunk(
     saved = role.lora.saved_weights(is_tied=model.config.tied_embeddings) if role.lora else ()
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(role.learns and (not role.lora or name in saved))
-    for name, replaced in frozen.items():
-        if role.lora and (not role.lora.layers or name.rpartition(".")[2] in role.lora.layers):
+    for replaced in frozen.values():
+        if role.lora and is_adapted(replaced.matrix_name, replaced.weight.ndim, role.lora.layers):
             replaced.add_adapter(role.lora, options.seed)
     if role.head != "tokens" and model.chunk.has_head:
         weight = _score_weight(source, role, options.seed).to(
@@ -139,7 +148,7 @@ def _read_parameters(model: Transformer, source: Checkpoint) -> None:
 def _read_box(model: Transformer, source: Checkpoint, name: str, offset: Shape, shape: Shape) -> Tensor:
     owner, _, parameter_name = name.rpartition(".")
     layer = model.get_submodule(owner)
-    if isinstance(layer, FrozenLinear) and parameter_name == "weight":
+    if isinstance(layer, FrozenMatrix) and parameter_name == "weight":
         values = layer.read_box(source, offset, shape)
     else:
         values = source.read(f"model.{model.tied.get(name, name)}", offset=offset, shape=shape)
@@ -168,18 +177,44 @@ def merged_weights(model: Transformer, *, is_exact: bool = False) -> Iterator[tu
     Only matrices with adapters or in NF4 are copied. Sharded parameters are gathered unit by unit, so all
     ranks must iterate to the end. With ``is_exact``, adapters are added on the CPU, in at least float32.
     """
+    for name, weight, place in _gather_weights(model):
+        if not isinstance(weight, FrozenMatrix):
+            yield name, weight, place
+        elif is_exact and weight.scale:
+            yield name, weight.change().add_(weight.matrix().cpu()), place
+        else:
+            yield name, weight.merged(), place
+
+
+def share_weights(model: Transformer, view: Transformer) -> None:
+    """Give ``view``, a copy of the model on the meta device, the model's current weights for inference.
+
+    Adapters are merged, except those of experts in NF4. All ranks must call this.
+    """
+    values = {}
+    for name, weight, _ in _gather_weights(model):
+        # Sampling does not use the MTP layers that SFT may train, or their copy of the embedding.
+        if name.startswith("mtp"):
+            continue
+        if isinstance(weight, FrozenExperts) and weight.is_nf4:
+            replace_parameter(view, name, QuantizedExperts(weight))
+        else:
+            values[name] = weight.merged() if isinstance(weight, FrozenMatrix) else weight
+    view.load_state_dict(values, assign=True)
+
+
+def _gather_weights(model: Transformer) -> Iterator[tuple[str, Tensor | FrozenMatrix, Placement]]:
+    """Yield the checkpoint name, the values or the frozen module, and the placement of each weight.
+
+    A module's parameters are whole only until the next item is requested.
+    """
     places = placements(model)
     for names in gathered_in_turn(model):
         for name in names:
             owner, _, parameter_name = name.rpartition(".")
             layer = model.get_submodule(owner)
-            if isinstance(layer, FrozenLinear) and parameter_name == "weight":
-                merges_on_cpu = is_exact and layer.scale
-                yield (
-                    name,
-                    layer.change().add_(layer.matrix().cpu()) if merges_on_cpu else layer.merged(),
-                    layer.place,
-                )
+            if isinstance(layer, FrozenMatrix) and parameter_name == "weight":
+                yield layer.matrix_name, layer, layer.place
             elif ".lora_" not in name:
                 yield name, model.get_parameter(name).detach(), places[name]
     for held in local_buffers([model], model.layout):

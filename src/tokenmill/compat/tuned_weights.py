@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-from tokenmill.alignment.lora import FrozenLinear
+from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
@@ -38,11 +38,11 @@ def squared_change(model: Transformer, source: Checkpoint) -> float:
     for name, values, placement in adapter_weights(model):
         layer_name, _, parameter_name = name.rpartition(".")
         layer = model.get_submodule(layer_name)
-        lora_layer = layer if isinstance(layer, FrozenLinear) and parameter_name == "lora_a" else None
+        lora_layer = layer if isinstance(layer, FrozenMatrix) and parameter_name == "lora_b" else None
         weight_placement = placement if lora_layer is None else lora_layer.place
         replicas = model.layout.expert_data if placement.is_expert else model.layout.data
-        # Count each weight on one rank only. A LoRA layer is counted once, at its lora_a.
-        if replicas.rank or not weight_placement.is_owner or parameter_name == "lora_b":
+        # Count each weight on one rank only. A LoRA layer is counted once, at its lora_b.
+        if replicas.rank or not weight_placement.is_owner or parameter_name == "lora_a":
             continue
         if lora_layer is not None:
             change = lora_layer.change()

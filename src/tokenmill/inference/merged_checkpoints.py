@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
+from tokenmill.models.lora_factors import add_product, find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.run_folder.files.working_folder import staging_folder
 from tokenmill.run_folder.history import SavedStep
@@ -26,14 +27,14 @@ from tokenmill.run_folder.ledger import JobFolder, input_files
 __all__: list[str] = []
 
 _PREFIX = "merged-"
-_ADAPTER = re.compile(r"model\..*\.lora_a")
+_FACTOR = re.compile(r"model\..*\.lora_[ab]")
 _SHARD_BYTES = 2_000_000_000
 
 
 def has_adapter(url: str) -> bool:
     """Return whether a training checkpoint holds LoRA adapters and is not that of a reward model."""
     names = _list_tensors(url)
-    return any(map(_ADAPTER.fullmatch, names)) and "model.score.weight" not in names
+    return any(map(_FACTOR.fullmatch, names)) and "model.score.weight" not in names
 
 
 def open_base(job: JobFolder) -> Checkpoint:
@@ -107,12 +108,9 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
         if existing.startswith(_PREFIX) and existing not in {name, *held} and "." not in existing:
             tensor_files.remove(job.at("progress", existing))
     base = without_mtp(open_base(job))
-    adapted = {
-        tensor_name.removesuffix("lora_a") + "weight"
-        for tensor_name in tuned.names
-        if _ADAPTER.fullmatch(tensor_name)
-    }
-    if not adapted <= set(base.names):
+    factors = {tensor_name for tensor_name in tuned.names if _FACTOR.fullmatch(tensor_name)}
+    merged_factors = {factor for matrix in base.names for factor in find_factor_names(matrix, factors) or ()}
+    if merged_factors != factors:
         return ""
     with staging_folder(job.run_url, url, tensor_files.INDEX_NAME) as staged:
         _write_merged(str(staged), base, tuned)
@@ -149,11 +147,10 @@ def _merge_weight(name: str, base: Checkpoint, tuned: Checkpoint) -> Tensor:
     """
     weight = (tuned if name in tuned.names else base).read(name)
     base.close()  # otherwise the memory-mapped pages would double the resident memory
-    layer = name.removesuffix(".weight")
-    if f"{layer}.lora_a" not in tuned.names:
+    factor_names = find_factor_names(name, tuned.names)
+    if factor_names is None:
         return weight
     lora = tuned.state.extra["config"]["lora"]
     dtype = torch.promote_types(weight.dtype, torch.float32)  # bfloat16 would round a small change away
-    lora_b = tuned.read(f"{layer}.lora_b").to(dtype)
-    lora_a = tuned.read(f"{layer}.lora_a").to(dtype)
-    return weight.to(dtype).addmm_(lora_b, lora_a, alpha=lora["alpha"] / lora["rank"])
+    lora_b, lora_a = (tuned.read(factor_name).to(dtype) for factor_name in factor_names)
+    return add_product(weight.to(dtype), lora_b, lora_a, lora["alpha"] / lora["rank"])

@@ -19,7 +19,7 @@ Shape letters, used as suffixes:
 import contextlib
 import functools
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -44,6 +44,16 @@ __all__ = ["Experts"]
 
 _GATE_SLOPE = 1.702
 """Slope of the sigmoid in the gate of gpt-oss, which approximates GELU."""
+
+
+def _multiply(
+    product: Callable[..., Tensor], inputs: Tensor, matrix: Tensor | nn.Module, *others: Tensor
+) -> Tensor:
+    """Return ``product(inputs, matrix, *others)``.
+
+    LoRA replaces a matrix with a module, which computes the product itself (``alignment.lora_experts``).
+    """
+    return matrix(inputs, *others) if isinstance(matrix, nn.Module) else product(inputs, matrix, *others)
 
 
 @dataclass
@@ -94,7 +104,7 @@ class Router(nn.Module):
         """Return each token's gates [T, k] and experts [T, k] int64, and the scalar auxiliary loss."""
         config = self._config
         exact_dtype = torch.promote_types(x_bsh.dtype, torch.float32)
-        logits_bse = times(wide_linear(x_bsh, self.weight), self._score_factor)
+        logits_bse = times(_multiply(wide_linear, x_bsh, self.weight), self._score_factor)
         if self.score_bias is not None:
             logits_bse = logits_bse + self.score_bias.to(exact_dtype)
         scores_bse = logits_bse.softmax(dim=-1) if config.score == "softmax" else logits_bse.sigmoid()
@@ -260,7 +270,7 @@ class Experts(nn.Module):
         The rows are sorted by expert, and ``ends`` holds the end of each expert's rows. ``factors`` [rows, 1]
         holds the router gates.
         """
-        gate, up = (grouped_mm(rows, weight, ends) for weight in (self.gate, self.up))
+        gate, up = (_multiply(grouped_mm, rows, weight, ends) for weight in (self.gate, self.up))
         if self.gate_bias is None:
             return recompute(self._activate_and_project, gate, up, factors, ends)
         indices = torch.arange(len(rows), device=rows.device, dtype=ends.dtype)
@@ -290,7 +300,7 @@ class Experts(nn.Module):
             activations = activations * factors.to(up.dtype)
         else:
             activations = scaled_swiglu(gate, up, factors)
-        return grouped_mm(activations, self.down, ends)
+        return _multiply(grouped_mm, activations, self.down, ends)
 
     def forward(
         self, x_bsh: Tensor, routed_bsh: Tensor | None = None, *, recompute: PartRunner = run_part
@@ -380,10 +390,10 @@ class _SharedExpert(nn.Module):
 
     def forward(self, x_bsh: Tensor) -> Tensor:
         """Return this rank's partial output [B, S, H], to be summed over the tensor parallel ranks."""
-        partial_bsh = functional.linear(swiglu(self.gate(x_bsh), self.up(x_bsh)), self.down)
+        partial_bsh = _multiply(functional.linear, swiglu(self.gate(x_bsh), self.up(x_bsh)), self.down)
         if self.score is None:
             return partial_bsh
-        return partial_bsh * (functional.linear(x_bsh, self.score) * self._score_factor).sigmoid()
+        return partial_bsh * (_multiply(functional.linear, x_bsh, self.score) * self._score_factor).sigmoid()
 
 
 class _AuxiliaryLoss(torch.autograd.Function):

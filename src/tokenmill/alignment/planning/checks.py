@@ -38,7 +38,7 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
     with naming_job(request.job):
         try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request), *_check_batch(config)]
-    warnings += _check_generation_blocks(examples)
+    warnings += _check_generation_blocks(examples) + _check_reference_experts(config, examples)
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     # Compare the job's tokenizer with those that its models and examples were made with.
@@ -125,6 +125,20 @@ def _check_generation_blocks(examples: InputOrigin | None) -> list[str]:
         return []
     special = tokenizer.load().special
     return [] if has_generation_blocks(special.chat_template, special.tool_template) else [NO_BLOCKS_WARNING]
+
+
+def _check_reference_experts(config: object, examples: InputOrigin | None) -> list[str]:
+    """Warn if QLoRA quantizes the policy's experts, but the quantized reference model has exact experts."""
+    if not (isinstance(config, ModelOptions) and config.quantizes_experts):
+        return []
+    if not examples or examples.role.name != "reference":
+        return []
+    if not examples.option("nf4", False) or examples.option("nf4_experts", False):
+        return []
+    return [
+        "the routed experts are in NF4 in training but not in the reference model, so the two differ at "
+        f"step 0; add --set jobs.{examples.job}.config.nf4_experts=true"
+    ]
 
 
 def _check_lora(config: object, request: EstimateRequest) -> tuple[str, ...]:

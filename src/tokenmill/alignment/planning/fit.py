@@ -119,6 +119,7 @@ def setup_of(
         is_checked=config.check_first_step and not config.plain,
         dtype=dtype,
         nf4=config.nf4,
+        nf4_experts=config.quantizes_experts,
         parallel=config.parallel,
         microbatch_tokens=config.microbatch_tokens,
         optimizer=entry_of(config.optimizer) if isinstance(config, TuningConfig) else "adamw",
@@ -255,14 +256,20 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
         ([*overrides, f"{prefix}parallel.tp=8"], replace(setup, parallel=replace(parallel, tp=8)))
         for overrides, setup in [([], asked), *larger]
     ]
-    # LoRA, and then QLoRA.
+    # LoRA, then QLoRA, and then QLoRA that includes the routed experts.
     adapted = asked
     lora = []
     if work.num_learnt and not work.lora_rank and not work.mtp_depth:
         models = tuple(held for held in work.models if not held.can_offload or held.input != "checkpoint")
         adapted = replace(asked, work=replace(work, lora_rank=16, models=models))
         lora = [f"{prefix}lora.rank=16"]
-    yield [(lora, adapted), ([*lora, f"{prefix}nf4=true"], replace(adapted, nf4=True))]
+    qlora = [*lora, f"{prefix}nf4=true"]
+    quantized = replace(adapted, nf4=True, nf4_experts=asked.nf4_experts or work.lora_experts)
+    variants = [(lora, adapted), (qlora, quantized)]
+    if work.num_learnt and any(sizes.experts for sizes in asked.sizes.values()):
+        with_experts = replace(quantized, nf4_experts=True, work=replace(adapted.work, lora_experts=True))
+        variants.append(([*qlora, f"{prefix}lora.experts=true"], with_experts))
+    yield variants
     # Shorter rows, in powers of two down to 512 tokens.
     shorter = [1 << n for n in range(20, 8, -1) if 1 << n < asked.max_tokens and max_tokens_key]
     yield [([f"{max_tokens_key}={n}"], replace(asked, max_tokens=n)) for n in shorter]

@@ -14,15 +14,16 @@ dtype of at least float32 in which sums are made.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tokenmill.alignment.lora_targets import count_factors, is_quantized, select_matrices
 from tokenmill.alignment.packing import packing_of
 from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE
 from tokenmill.inference.gpu.sizes import pass_tokens, state_bytes, step_bytes
 from tokenmill.kernels.sizes import BLOCK, CHUNK_VALUES
-from tokenmill.models.parameter_shapes import block_pieces
+from tokenmill.models.parameter_shapes import ParameterShard, block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD
@@ -51,6 +52,8 @@ _PROCESS_BYTES = 6_000_000_000
 """Host memory of Python, CUDA's libraries and NCCL; an allowance, not a measurement."""
 _FILE_BYTES = 2_000_000_000
 """Host memory for the weights that are collected for one file of the result."""
+_ADAPTER_COPIES = 4
+"""Copies of the adapters in float32 on the host at the end: gathered, read back, reordered and serialized."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +76,8 @@ class Setup:
     nf4: bool
     parallel: ParallelConfig
     microbatch_tokens: int
+    nf4_experts: bool = False
+    """Whether the routed experts are in NF4 too."""
     is_plain: bool = False
     """Whether the job runs in plain mode, as in ``TrainingLayout``."""
     is_checked: bool = True
@@ -211,23 +216,23 @@ def num_learning(setup: Setup) -> int:
         if not work.lora_rank:
             total += sizes.num_parameters
             continue
-        shapes = [
-            piece.shape
-            for layer in range(sizes.num_layers)
-            for piece in block_pieces(sizes, layer, tp=1, ep=1)
-            if len(piece.shape) == 2 and piece.name.endswith(".weight") and "router" not in piece.name
-            if not work.lora_layers or piece.name.split(".")[-2] in work.lora_layers
-        ]
-        # An adapter on a matrix [m, n] has rank · (m + n) parameters.
-        total += work.lora_rank * sum(map(sum, shapes))
+        matrices = select_matrices(_list_pieces(sizes), has_experts=work.lora_experts)
+        total += count_factors(matrices, work.lora_rank, work.lora_layers)
         total += len(work.lora_saved) * sizes.vocab_size * sizes.hidden_size
     return total
+
+
+def _list_pieces(sizes: TransformerConfig) -> list[ParameterShard]:
+    """Return the unsharded parameters of all blocks."""
+    return [piece for layer in range(sizes.num_layers) for piece in block_pieces(sizes, layer, tp=1, ep=1)]
 
 
 def host_bytes(setup: Setup) -> int:
     """Return the host memory of a rank with a GPU: its process, and the tensors that it reads or writes."""
     largest = max(map(_largest_bytes, setup.sizes.values())) // setup.parallel.tp
-    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest
+    # Only the adapters of experts are large enough to count.
+    adapter_bytes = _ADAPTER_COPIES * 4 * num_learning(setup) if setup.work.lora_experts else 0
+    return _PROCESS_BYTES + _FILE_BYTES + 2 * largest + adapter_bytes
 
 
 def check_bytes(setup: Setup) -> int:
@@ -285,22 +290,20 @@ class _Stage:
             for layer in range(chunk.first_layer, chunk.end_layer)
         }
         self._layer_of = {kind: layer for layer, kind in self._kinds.items()}
-        matrices = {kind: dict(self._matrices(layer)) for kind, layer in self._layer_of.items()}
-        self._shapes = [item for kind in self._kinds.values() for item in matrices[kind].items()]
-        self._matrix_bytes = self._short * sum(rows * columns for _, (rows, columns) in self._shapes)
-        self._largest_matrix_bytes = self._short * max(
-            (rows * columns for _, (rows, columns) in self._shapes), default=0
-        )
+        matrices = {kind: self._list_matrices(layer) for kind, layer in self._layer_of.items()}
+        self._matrices = [matrix for kind in self._kinds.values() for matrix in matrices[kind]]
+        self._largest_matrix_bytes = self._short * max((matrix.size for matrix in self._matrices), default=0)
         self._unsharded_bytes = self.layout.count_states(
             map(self._weights_of, self._chunks), "none"
         ).parameters
         self.states = self._states()
 
-    def _matrices(self, layer: int) -> Iterator[tuple[str, tuple[int, int]]]:
-        """Yield name and shape of each matrix of a block that can have an adapter, or be in NF4."""
-        for piece in block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep):
-            if len(piece.shape) == 2 and piece.name.endswith(".weight") and "router" not in piece.name:
-                yield piece.name.removesuffix(".weight"), (piece.shape[0], piece.shape[1])
+    def _list_matrices(self, layer: int) -> list[ParameterShard]:
+        """Return the matrices of a block that can have an adapter, or be in NF4."""
+        setup = self._setup
+        has_experts = (self._is_nf4 and setup.nf4_experts) or (self.held.learns and setup.work.lora_experts)
+        pieces = block_pieces(self._sizes, layer, tp=self._mesh.tp, ep=self._mesh.ep)
+        return list(select_matrices(pieces, has_experts=has_experts))
 
     def _weights_of(self, chunk: Chunk) -> Chunk:
         """Return the chunk without its language-model head if the model has a score head instead."""
@@ -316,20 +319,40 @@ class _Stage:
             return full
         block_chunks = [replace(chunk, has_embedding=False, has_head=False) for chunk in self._chunks]
         blocks = self.layout.count_states(block_chunks, self._sharding)
-        block_weight_bytes = self.layout.count_states(block_chunks, "none").parameters
+        whole_blocks = self.layout.count_states(block_chunks, "none")
         with_saved = self.layout.count_states(map(self._with_saved, self._chunks), self._sharding)
-        layers = self._setup.work.lora_layers
-        adapted = [shape for name, shape in self._shapes if not layers or name.rpartition(".")[2] in layers]
-        adapter_share = self._lora_rank * sum(map(sum, adapted)) * self._short / max(1, block_weight_bytes)
-        nf4_saving = (
-            self._matrix_bytes * (1 - _NF4_BYTES / self._short) / max(1, block_weight_bytes)
-            if self._is_nf4
-            else 0
-        )
+        total = replace(with_saved + -1 * blocks, parameters=full.parameters)
+        # With expert parallelism, the routed experts are sharded over fewer ranks than the other weights.
+        experts = self.layout.count_expert_states(block_chunks, self._sharding)
+        whole_experts = self.layout.count_expert_states(block_chunks, "none")
+        expert_matrices = [matrix for matrix in self._matrices if matrix.is_expert]
+        other_matrices = [matrix for matrix in self._matrices if not matrix.is_expert]
+        total += self._count_adapters(expert_matrices, experts, whole_experts.parameters)
+        other_bytes = whole_blocks.parameters - whole_experts.parameters
+        return total + self._count_adapters(other_matrices, blocks + -1 * experts, other_bytes)
+
+    def _count_adapters(
+        self, matrices: Sequence[ParameterShard], states: ModelStates, weight_bytes: int
+    ) -> ModelStates:
+        """Return the states of the adapters on some matrices, less the bytes that NF4 saves.
+
+        The matrices belong to weights that take ``weight_bytes`` unsharded, and ``states`` in full training.
+        """
+        num_factors = count_factors(matrices, self._lora_rank, self._setup.work.lora_layers)
+        adapter_share = num_factors * self._short / max(1, weight_bytes)
+        saved_share = self._count_saved_bytes(matrices) / max(1, weight_bytes)
         return ModelStates(
-            parameters=full.parameters + round(blocks.parameters * (adapter_share - nf4_saving)),
-            gradients=round(blocks.gradients * adapter_share) + with_saved.gradients - blocks.gradients,
-            optimizer=round(blocks.optimizer * adapter_share) + with_saved.optimizer - blocks.optimizer,
+            parameters=round(states.parameters * (adapter_share - saved_share)),
+            gradients=round(states.gradients * adapter_share),
+            optimizer=round(states.optimizer * adapter_share),
+        )
+
+    def _count_saved_bytes(self, matrices: Sequence[ParameterShard]) -> float:
+        """Return the bytes that NF4 saves on some matrices, if the model is quantized."""
+        if not self._is_nf4:
+            return 0
+        return (self._short - _NF4_BYTES) * sum(
+            matrix.size for matrix in matrices if is_quantized(matrix.name)
         )
 
     def _with_saved(self, chunk: Chunk) -> Chunk:
@@ -482,7 +505,12 @@ class _Stage:
         """Return the bytes beyond the model states while answers are sampled."""
         setup = self._setup
         rows = _num_sequences(self._setup)
-        copied = self._matrix_bytes if self._is_nf4 or self._lora_rank else 0
+        # Experts in NF4 stay quantized, and the engine dequantizes one stack at a time.
+        packed = [matrix for matrix in self._matrices if self._is_nf4 and len(matrix.shape) == 3]
+        num_copied = sum(matrix.size for matrix in self._matrices) - sum(matrix.size for matrix in packed)
+        copied = self._short * num_copied if self._is_nf4 or self._lora_rank else 0
+        if self._sharding == "parameters":
+            copied = self._unsharded_bytes - round(self._count_saved_bytes(packed))
         num_layers = sum(attends for attends, *_ in self._kinds.values())
         tokens = min(pass_tokens(self._sizes, self._short), rows * setup.max_tokens)
         step = step_bytes(
@@ -490,7 +518,7 @@ class _Stage:
         )
         states = rows * state_bytes(self._sizes, setup.text_tokens)
         return {
-            "whole weights": self._unsharded_bytes if self._sharding == "parameters" else copied,
+            "whole weights": copied,
             "KV cache": setup.cache_tokens * num_layers * self._key_bytes() + states,
-            "one block": step,
+            "one block": step + (self._largest_matrix_bytes if packed else 0),
         }

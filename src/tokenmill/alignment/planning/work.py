@@ -61,6 +61,8 @@ class Work:
     """The layers that get adapters, as in ``LoraConfig.layers``."""
     lora_saved: tuple[str, ...] = ()
     """The modules that are trained in full, as in ``LoraConfig.modules_to_save``."""
+    lora_experts: bool = False
+    """Whether routed experts get adapters, as in ``LoraConfig.experts``."""
     has_fused_loss: bool = False
     """Whether all tokens have the same weight, so that a GPU can use the fused loss of pretraining."""
     mtp_depth: int = 0

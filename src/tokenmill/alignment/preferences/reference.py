@@ -9,7 +9,7 @@ large for one task needs the ``gang`` layout, in which the tasks are the ranks o
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from tokenmill.alignment.configs import INPUTS, ModelOptions
 from tokenmill.alignment.examples import SPLITS, Example, Examples, Kind, open_output
@@ -19,6 +19,7 @@ from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import PART_EXAMPLES
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.weights import Role
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.parallel.parts import divide
@@ -29,11 +30,24 @@ from tokenmill.training.parallel_model import evaluation_mode
 __all__ = ["run"]
 
 
+@dataclass(frozen=True, kw_only=True)
+class ReferenceConfig(ModelOptions):
+    """Options for computing the log-probabilities of a reference model."""
+
+    nf4_experts: bool = added(False)
+    """With ``nf4``, store the routed experts in NF4 too, as a training with ``lora.experts`` does."""
+
+    @property
+    def quantizes_experts(self) -> bool:
+        """Whether the job stores the routed experts of its models in NF4."""
+        return self.nf4 and self.nf4_experts
+
+
 @role("reference")
 @checker(check_alignment)
 @estimator(estimate_alignment, before_queue=True)
 @ports(lambda _: Ports(needs=INPUTS, gives=("examples",), packages=("torch",)))
-def run(config: ModelOptions, task: Task) -> None:
+def run(config: ReferenceConfig, task: Task) -> None:
     """Score the answers of the shard's examples with the reference model.
 
     Raises:

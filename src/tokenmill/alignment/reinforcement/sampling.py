@@ -16,7 +16,7 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
 from tokenmill.alignment.reinforcement.episodes import Episodes, check_failures, list_episodes
 from tokenmill.alignment.reinforcement.multi_turn.episode_pool import Sampler, Turn
-from tokenmill.alignment.weights import merged_weights
+from tokenmill.alignment.weights import share_weights
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -223,7 +223,7 @@ def sample(policy: ExampleModel, request: SampleRequest, tokenizer: Tokenizer | 
     """Sample answers to all prompts of a request, and return them on all ranks.
 
     Data and context parallel ranks split the prompts between them. The engine uses the trained weights in
-    place. Adapters are merged into a temporary copy.
+    place. Adapters are merged into a temporary copy, except those of experts in NF4.
     """
     samplers = policy.layout.data
     engine = build_policy_engine(policy)
@@ -250,9 +250,7 @@ def build_policy_engine(policy: ExampleModel) -> Engine:
     if chunk.head is None:
         view.head = None
     fill_buffers(view, policy.device)
-    # Sampling does not use the MTP layers that SFT may train, or their copy of the embedding.
-    weights = {name: values for name, values, _ in merged_weights(chunk) if not name.startswith("mtp")}
-    view.load_state_dict(weights, assign=True)
+    share_weights(chunk, view)
     return _build_engine(view)
 
 

@@ -112,6 +112,8 @@ def _list_options(subject: Subject, evidence: TuningEvidence) -> dict[str, Any]:
         )
     if config.lora:
         options |= {"lora.rank": config.lora.rank, "lora.alpha": config.lora.alpha, "nf4": config.nf4}
+        if config.lora.experts:
+            options["lora.experts"] = True
         if config.lora.dropout:
             options["lora.dropout"] = config.lora.dropout
     return options

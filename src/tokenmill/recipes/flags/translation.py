@@ -429,9 +429,13 @@ class _Translator:
 
         Setting its key would turn LoRA on.
         """
-        adapters = (read_mapping(read_mapping(job, "config"), "lora") for job in self.outline.jobs.values())
         is_zero = re.fullmatch(r"0(\.0*)?", " ".join(flag.words)) is not None
-        return is_zero and not any(adapter.get("dropout") for adapter in adapters)
+        return is_zero and not self._sets_lora_option("dropout")
+
+    def _sets_lora_option(self, key: str) -> bool:
+        """Return whether a job of the recipe turns on an option of LoRA."""
+        adapters = (read_mapping(read_mapping(job, "config"), "lora") for job in self.outline.jobs.values())
+        return any(adapter.get(key) for adapter in adapters)
 
     def _split_input(self, name: str, flag: TypedFlag) -> TypedFlag:
         """Split the value of an input's flag into one word for each path.
@@ -485,6 +489,8 @@ class _Translator:
         if name == "lora-dropout" and self._is_needless_dropout(flag):
             self.note(f"{flag} is not needed: adapters have no dropout by default")
             return []
+        if name == "lora-experts" and not flag.read_switch() and not self._sets_lora_option("experts"):
+            return []  # setting the key to false would turn LoRA on
         if name == "reward":
             rewards = format_rewards(flag, self.flags.get("reward-weights"))
             overrides = [self._assign(path, rewards) for path in targets]

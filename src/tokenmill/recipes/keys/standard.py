@@ -228,6 +228,12 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "target-modules lora-layers",
         is_for_all=True,
     ),
+    "lora-experts": StandardOption(
+        "",
+        "Also adapt the routed experts of a mixture of experts; implies --lora.",
+        "training:lora.experts",
+        is_for_all=True,
+    ),
     "qlora": StandardOption(
         "",
         "Train LoRA adapters on 4-bit weights.",
@@ -457,8 +463,8 @@ _ADVICE = {
     "epochs": "pretraining takes --steps N or --tokens 500M, and own-model also --minutes N",
     "minutes hours": "own-model and chat-model take --minutes N, and other training recipes take --steps N; "
     "--time HH:MM:SS is SLURM's time limit",
-    "lora lora-rank lora-alpha lora-dropout qlora": "LoRA is for fine-tuning: tokenmill run sft "
-    "--model MODEL --data ROWS --lora",
+    "lora lora-rank lora-alpha lora-dropout lora-experts qlora": "LoRA is for fine-tuning: "
+    "tokenmill run sft --model MODEL --data ROWS --lora",
     "mtp-depth mtp-weight": "only pretraining and SFT train multi-token prediction; other jobs keep a "
     "model's MTP layers unchanged",
     "model": "to train an existing model on text: tokenmill run continue-pretraining --model MODEL "

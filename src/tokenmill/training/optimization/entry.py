@@ -107,7 +107,7 @@ class OptimizerEntry:
 
 def is_expert_stack(name: str, shape: Shape) -> bool:
     """Return whether a parameter stacks one matrix per expert, each of which is updated separately."""
-    return len(shape) == 3 and name.endswith(("mlp.gate", "mlp.up", "mlp.down"))
+    return len(shape) == 3 and name.endswith(("mlp.gate", "mlp.up", "mlp.down", ".lora_a", ".lora_b"))
 
 
 def _scaled(size: int, real_size_by_prime: Mapping[int, int]) -> int:

@@ -91,10 +91,11 @@ class RuleMatcher:
         A plan does not build the model, so it allows for a reward model's head and for every adapter.
         """
         possible_dims = {_SCORE: 2}
-        matrices = [name for name, num_dims in _parameter_dims(self._model).items() if num_dims == 2]
+        matrices = {name: num_dims for name, num_dims in _parameter_dims(self._model).items() if num_dims > 1}
         if has_adapters:
-            for name in matrices:
-                possible_dims |= {f"{name.removesuffix('.weight')}.{factor}": 2 for factor in _PEFT_FACTORS}
+            for name, num_dims in matrices.items():
+                layer = name if name.endswith(".router.weight") else name.removesuffix(".weight")
+                possible_dims |= {f"{layer}.{factor}": num_dims for factor in _PEFT_FACTORS}
         self.check(possible_dims, is_strict=True)
 
     def review(self, *, has_new_tokens: bool, prefix: str = "jobs.JOB.config") -> list[str]:
@@ -205,7 +206,7 @@ class RuleMatcher:
         if factor in _PEFT_FACTORS:  # a LoRA factor has PEFT's name, derived from that of its layer
             modules = [
                 weight_name.removesuffix(".weight")
-                for weight_name in self._published.get(f"{layer}.weight", [])
+                for weight_name in self._published.get(f"{layer}.weight") or self._published.get(layer, [])
             ]
             published = [f"{module}.{_PEFT_FACTORS[factor]}.weight" for module in modules]
         return bool(published) and all(rule.fits(published_name, num_dims) for published_name in published)

@@ -43,6 +43,7 @@ from tokenmill.training.planning.model_states import (
     StateOptions,
     UnitBytes,
     class_update_bytes,
+    count_expert_states,
     count_states,
     muon_update_bytes,
     unit_bytes,
@@ -178,6 +179,12 @@ class TrainingLayout:
         """Return the bytes of the model states of some chunks under the given sharding."""
         options = self._state_options(sharding)
         parts = (count_states(self.model, chunk, self.mesh, options) for chunk in chunks)
+        return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
+
+    def count_expert_states(self, chunks: Iterable[Chunk], sharding: ShardingKind) -> ModelStates:
+        """Return the part of ``count_states`` that belongs to experts under expert parallelism."""
+        options = self._state_options(sharding)
+        parts = (count_expert_states(self.model, chunk, self.mesh, options) for chunk in chunks)
         return sum(parts, ModelStates(parameters=0, gradients=0, optimizer=0))
 
     def _state_options(self, sharding: ShardingKind) -> StateOptions:
