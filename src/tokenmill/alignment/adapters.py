@@ -770,7 +770,7 @@ def _select_weights(source: Checkpoint, pieces: Sequence[Piece]) -> Checkpoint:
     if config.transformers is None or not config.transformers.omits_unused:
         return source
     _, tensors, _ = _open(pieces, config)
-    encoder_prefixes = tuple(f"{_PREFIX}{path}." for path in config.transformers.unused)
+    encoder_prefixes = tuple(f"{PREFIX}{path}." for path in config.transformers.unused)
     return with_encoders(source) if any(key.startswith(encoder_prefixes) for key in tensors) else source
 
 
