@@ -253,7 +253,8 @@ def test_continued_pretraining_carries_the_block_through_pruning_and_another_lay
     untrained = published("glm")
     (tmp_path / "published/tokenizer.json").unlink()
     imported = run_import(tmp_path)
-    inputs = {"tokens": [write_tokens(tmp_path / "train.tokens", seed=0)]}
+    vocab_size = open_model(imported).state.model["vocab_size"]
+    inputs = {"tokens": [write_tokens(tmp_path / "train.tokens", seed=0, vocab_size=vocab_size)]}
     inputs["checkpoint"] = [piece.url for piece in imported["checkpoint"]]
     config = changed(model=None, keep_checkpoints=1, keep_initial=True)
     two(tmp_path / "job", inputs, config, rank0=2)
@@ -398,3 +399,13 @@ def test_damaged_carried_file_is_not_copied_and_a_record_needs_its_tensors(publi
     file.write_bytes(file.read_bytes()[:-4] + b"oops")
     with pytest.raises(FormatError, match="damaged"):
         write_checkpoint(str(tmp_path / "next"), weights, source.state, 10**9, carried_from=copy)
+
+
+def test_tiny_model_of_a_smoke_test_carries_a_block_like_the_real_one(published, tmp_path):
+    published("qwen")
+    entry = "tokenmill.smoke.recipe.tiny_model_job.run"
+    original = jobs.files(tmp_path / "published")
+    tiny = jobs.run_job(entry, {}, tmp_path / "tiny", original=original)
+    assert count_mtp_layers(open_model(tiny).state) == 1
+    export(tmp_path / "out", tiny)
+    load_in_transformers(tmp_path / "out")

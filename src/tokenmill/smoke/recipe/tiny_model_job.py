@@ -17,7 +17,7 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.alignment.weights import SCORE
 from tokenmill.checkpoint.index import INDEX_NAME, ORIGIN_KEY, State, read_index, state_of
-from tokenmill.models.carried import TRAINED_PREFIX, Carried, with_unused
+from tokenmill.models.carried import TRAINED_PREFIX, Carried
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.parameters import initialise
 from tokenmill.models.shrinking import shrink_model
@@ -63,10 +63,10 @@ def run(config: ModelImportConfig, task: Task) -> None:
 
 def _write_tiny_model(task: Task, real: State, output: str, *, has_score: bool) -> None:
     """Write the tiny form of a model as the output folder ``output``. A reward model ``has_score``."""
-    sizes = shrink_model(TransformerConfig(**with_unused(real.model)))
+    sizes = shrink_model(TransformerConfig(**real.model))
     extra = {key: value for key, value in real.extra.items() if key not in _REAL_WEIGHT_KEYS}
     # The tiny model carries as many MTP layers as the real one, for the jobs that train or draft with them.
-    num_carried = 0 if sizes.is_whole else Carried.from_state(real).num_mtp_layers
+    num_carried = Carried.from_state(real).num_mtp_layers
     carried = Carried(num_mtp_layers=num_carried, is_mtp_trained=True)
     state = carried.add_to(replace(real, model=asdict(sizes), extra=extra))
     weights = _draw_weights(
