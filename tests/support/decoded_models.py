@@ -59,7 +59,7 @@ def allowed(ids):
 
 
 def generated(engine, draft=None):
-    with Batcher(engine, draft=draft) as batcher:
+    with Batcher(engine, draft=draft, clock=None) as batcher:
         texts = [
             batcher.add(
                 TextRequest(

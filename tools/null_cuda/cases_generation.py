@@ -27,6 +27,8 @@ from tokenmill.inference.gpu.probe import run_probe
 from tokenmill.inference.gpu.sizes import pass_tokens, step_bytes
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
+from tokenmill.inference.speculative.mtp import MtpDraft
+from tokenmill.inference.stored_weights import load_mtp_layers, whole_tensors
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.models.presets import preset
@@ -207,9 +209,18 @@ MODELS: Mapping[str, Mapping[str, Any]] = {
     "experts": {"experts": {"num_experts": 4, "num_active": 2, "intermediate_size": 32}},
     "Mamba": {"mamba": {"num_heads": 4, "head_dim": 16, "state_size": 16}, "attention_layers": (1,)},
 }
+
+
+def _mtp_draft(engine: Engine) -> Draft:
+    """Two MTP layers with their initial weights."""
+    tensors = Transformer(replace(engine.model.config, num_mtp_layers=2)).state_dict()
+    return MtpDraft(engine, load_mtp_layers(engine.model, 2, whole_tensors(tensors.items())), 3)
+
+
 DRAFTS: Mapping[str, Callable[[Engine], Draft]] = {
     "ngram": lambda _: NgramDraft(2),
     "model": lambda engine: ModelDraft(_tiny("window", engine.config.device), 2),
+    "MTP": _mtp_draft,
     "Medusa": lambda engine: MedusaDraft(
         engine, MedusaHeads(2, engine.model.config.hidden_size).to(engine.stage.device), 3
     ),
@@ -230,7 +241,7 @@ def _generated(
 ) -> list[float]:
     """Tokens and log-probabilities of three sequences, generated in another thread as in the server."""
     engine = _tiny(model, device, **options)
-    batcher = Batcher(engine, draft=DRAFTS[draft](engine) if draft else None)
+    batcher = Batcher(engine, draft=DRAFTS[draft](engine) if draft else None, clock=None)
     requests = [
         TextRequest(name="a", ids=(5, 6, 7) * 5, max_new_tokens=5, num_top=2),
         TextRequest(name="b", ids=(5, 6, 5, 6), max_new_tokens=4, num_top=0, sampling=TOP_P),

@@ -65,6 +65,7 @@ class LoadKeywords(TypedDict, total=False):
     draft_tokens: int
     draft_quantization: str
     typical_acceptance: bool
+    always_draft: bool
     allow_modules: str | Sequence[str]
 
 
@@ -121,6 +122,11 @@ class Model:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def draft_acceptance_rate(self) -> float | None:
+        """The share of all draft tokens so far that the model has accepted, or None if there were none."""
+        return self._batcher.acceptance_rate
 
     def close(self) -> None:
         """Free the KV cache and stop the other ranks.

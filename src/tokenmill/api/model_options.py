@@ -17,6 +17,7 @@ from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
 from tokenmill.base import system
 from tokenmill.config.allowed_code import allow_imports
+from tokenmill.errors import ConfigError
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition
@@ -31,6 +32,7 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
     from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
     from tokenmill.inference.loading import LoadedModel
     from tokenmill.inference.resolving import ResolvedModel
+    from tokenmill.inference.speculative.throttle import Clock
     from tokenmill.parallel.collectives import World
 
 __all__: list[str] = []
@@ -127,8 +129,8 @@ class ModelLoadOptions:
         typer.Option(
             "--draft",
             metavar="MODEL",
-            help="Use speculative decoding with ngram (prompt lookup), a smaller model with the same "
-            "tokenizer, or Medusa heads.",
+            help="Use speculative decoding with ngram (prompt lookup), mtp (the model's own layers for "
+            "multi-token prediction), a smaller model with the same tokenizer, or Medusa heads.",
         ),
     ] = ""
     draft_tokens: Annotated[
@@ -150,10 +152,27 @@ class ModelLoadOptions:
             help="Accept every Medusa draft token that is likely enough. This changes the outputs.",
         ),
     ] = False
+    always_draft: Annotated[
+        bool,
+        typer.Option(
+            "--always-draft", help="Keep drafting even while that is slower than decoding without a draft."
+        ),
+    ] = False
     allow_modules: AllowModulesOption = None
+
+    @property
+    def _draft_clock(self) -> "Clock":
+        """The clock by which a ``Batcher`` pauses drafting, or None if it must not pause."""
+        return None if self.always_draft else "auto"
 
     def load_draft(self, model: "LoadedModel") -> "Draft | None":
         """Load the draft for speculative decoding with ``model``, or return None if none was requested."""
+        if self.always_draft and not self.draft:
+            raise ConfigError(
+                "there is no draft to keep using",
+                where="--always-draft",
+                fix="add a draft, such as --draft ngram, or omit --always-draft",
+            )
         if not self.draft and not self.typical_acceptance and self.draft_quantization == "auto":
             return None
         from tokenmill.inference.speculative.drafts import load_draft
@@ -211,7 +230,9 @@ class ModelLoadOptions:
                 if self.compile and not config.plain:
                     print("starting torch.compile; the first start takes longest", file=sys.stderr)
                 with _report_compiling(output):
-                    batcher = stack.enter_context(ranks.batcher(max_rows=min(max_rows, MAX_ROWS)))
+                    batcher = stack.enter_context(
+                        ranks.batcher(max_rows=min(max_rows, MAX_ROWS), clock=self._draft_clock)
+                    )
             prompt = prompt or PromptChoice()
             trained_defaults = read_defaults(source.tuning, ranks.model.tokenizer)
             if not output.quiet:
@@ -300,7 +321,7 @@ class ModelLoadOptions:
 
         draft = self.load_draft(model)
         with compile_notice():
-            return Batcher(model.engine, draft=draft)
+            return Batcher(model.engine, draft=draft, clock=self._draft_clock)
 
 
 @dataclass(frozen=True, kw_only=True)

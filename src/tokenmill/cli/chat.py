@@ -16,7 +16,13 @@ import typer
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
-from tokenmill.cli.generate import ModelArgument, NoTrainedPromptOption, TemplateOption, importing_engine
+from tokenmill.cli.generate import (
+    ModelArgument,
+    NoTrainedPromptOption,
+    TemplateOption,
+    importing_engine,
+    print_accepted,
+)
 from tokenmill.errors import ConfigError, GangError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.trained_prompt import PromptChoice
@@ -96,6 +102,8 @@ def chat(
             _talk(session, keeps_history=not no_history)
         else:
             _answer_lines(session)
+        if not output.quiet:
+            print_accepted(batcher, model_options)
 
 
 def _talk(session: "ChatSession", *, keeps_history: bool) -> None:

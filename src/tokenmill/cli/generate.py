@@ -154,7 +154,7 @@ def generate(
         _print_truncated(sequences, batcher.max_tokens)
         if not (output.quiet or output.json):
             print_note(_describe_sampling(text_options), is_dim=True)
-        _print_accepted(batcher, model_options)
+        print_accepted(batcher, model_options)
 
 
 def _write_answers(
@@ -259,12 +259,17 @@ def _describe_sampling(options: TextOptions) -> str:
     return f"sampled with seed {options.seed}; for another sample: --seed {options.seed + 1}"
 
 
-def _print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
-    """Print the mean number of accepted draft tokens per step, if speculative decoding was used."""
-    if options.draft and batcher.num_steps:
-        accepted = batcher.num_guessed / batcher.num_steps
-        text = f"draft: {accepted:.2f} accepted tokens per step, so a step gives {1 + accepted:.2f} tokens"
-        print(text, file=sys.stderr)
+def print_accepted(batcher: "Batcher", options: ModelLoadOptions) -> None:
+    """Print how many draft tokens were accepted, if speculative decoding was used."""
+    if not options.draft or not batcher.num_steps:
+        return
+    accepted = batcher.num_guessed / batcher.num_steps
+    text = f"draft: {accepted:.2f} accepted tokens per step, so a step gives {1 + accepted:.2f} tokens"
+    if batcher.acceptance_rate is not None:
+        text += f"; acceptance rate {batcher.acceptance_rate:.0%} of {batcher.num_proposed:,} draft tokens"
+    if batcher.num_paused:
+        text += f"; drafting was paused in {batcher.num_paused:,} of {batcher.num_steps:,} steps"
+    print(text, file=sys.stderr)
 
 
 def _choose_prompts(

@@ -365,9 +365,9 @@ def _print_run_origin(model: str, prompt: PromptChoice, output: Output) -> None:
 def _download_for_nodes(model: str, options: ModelLoadOptions, output: Output) -> None:
     """Download what a submitted server takes from the Hub, since its node may have no internet."""
     from tokenmill.inference.resolving import folder_of
-    from tokenmill.inference.speculative.drafts import NGRAM
+    from tokenmill.inference.speculative.drafts import MTP, NGRAM
 
-    draft = "" if options.draft == NGRAM else options.draft
+    draft = "" if options.draft in (NGRAM, MTP) else options.draft
     for name, output_port in ((model, "checkpoint"), (draft, "checkpoint"), (options.tokenizer, "tokenizer")):
         if name and storage.is_hub_model(path_or_hub(name)):
             url = folder_of(name, output_port)

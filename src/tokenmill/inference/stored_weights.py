@@ -30,6 +30,7 @@ from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.packed_products import BLOCK
 from tokenmill.models.gguf.reader import GgufModel
+from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.parameters import check_finite, exact_names, fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
@@ -119,6 +120,30 @@ def load_part(
         model = Transformer(config, layout, chunk)
     _fill(model, tensors, world.device, dtype, weights)
     return set_dtype(model, dtype).eval().requires_grad_(False)
+
+
+def load_mtp_layers(
+    target: Transformer, num_layers: int, tensors: StoredTensors, weights: str = ""
+) -> list[MTPLayer]:
+    """Load the first MTP layers of a model that was loaded without them, sharded as that model is.
+
+    Only the tensors of these layers are read. ``weights`` and the errors are as in ``load_part``.
+    """
+    config = replace(target.config, num_mtp_layers=num_layers)
+    chunk = Chunk(
+        first_layer=config.num_layers, end_layer=config.num_layers, has_embedding=False, has_head=True
+    )
+    with torch.device("meta"):
+        model = Transformer(config, target.layout, chunk)
+    # The target already holds the other parameters of this chunk.
+    del model.norm
+    model.head = None
+    model.mtp_embed = None
+    model.tied.clear()
+    like = next(target.parameters())
+    _fill(model, tensors, like.device, like.dtype, weights)
+    set_dtype(model, like.dtype).eval().requires_grad_(False)
+    return [layer for layer in model.mtp if isinstance(layer, MTPLayer)]
 
 
 def packed_gguf_model(stored: GgufModel, world: World) -> Transformer:

@@ -104,6 +104,7 @@ def make_app(
             "generated_tokens_total": ("counter", service.num_tokens),
             "malformed_calls_total": ("counter", service.reply_problems["malformed_call"]),
             "unfinished_reasoning_total": ("counter", service.reply_problems["unfinished_reasoning"]),
+            **{f"{name}_total": ("counter", count) for name, count in service.draft_counts.items()},
             "open_requests": ("gauge", service.num_open),
             "taken_slots": ("gauge", service.num_admitted),
         }

@@ -182,6 +182,16 @@ class Service:
         return self._batcher.max_tokens
 
     @property
+    def draft_counts(self) -> dict[str, int]:
+        """The counters of speculative decoding, by name. The paused steps are summed over sequences."""
+        batcher = self._batcher
+        return {
+            "draft_tokens": batcher.num_proposed,
+            "accepted_draft_tokens": batcher.num_guessed,
+            "paused_draft_steps": batcher.num_paused,
+        }
+
+    @property
     def num_open(self) -> int:
         """The number of sequences that are running or queued."""
         return self._num_open

@@ -95,7 +95,7 @@ def test_speculative_decoding_output_is_independent_of_batching_and_draft_length
 
     def written(num_tokens: int, max_rows: int) -> tuple[list[list[int]], Batcher]:
         draft = NgramDraft(num_tokens) if kind == "ngram" else ModelDraft(smaller, num_tokens)
-        batcher = Batcher(engine, max_rows=max_rows, draft=draft if num_tokens else None)
+        batcher = Batcher(engine, max_rows=max_rows, draft=draft if num_tokens else None, clock=None)
         texts = [
             batcher.add(
                 TextRequest(name=str(ids), ids=ids[-22:], max_new_tokens=14, sampling=sampling, num_top=1)
@@ -119,7 +119,7 @@ def test_draft_model_stops_proposing_tokens_below_min_confidence(
     min_confidence: float, num_passes: int
 ) -> None:
     draft = ModelDraft(engine_of(), 3, min_confidence=min_confidence)
-    batcher = Batcher(engine_of(), draft=draft)
+    batcher = Batcher(engine_of(), draft=draft, clock=None)
     batcher.add(TextRequest(name="a", ids=(1, 2), max_new_tokens=20))
     with mock.patch.object(draft._model, "forward", wraps=draft._model.forward) as forward:
         for _ in range(3):
@@ -130,7 +130,7 @@ def test_draft_model_stops_proposing_tokens_below_min_confidence(
 @pytest.mark.parametrize("num_prompt", range(PAGE_SIZE - 5, PAGE_SIZE))
 def test_draft_model_fills_every_position_of_a_shareable_kv_cache_page(num_prompt: int) -> None:
     draft = ModelDraft(engine_of(), 2)
-    batcher = Batcher(engine_of(), draft=draft)
+    batcher = Batcher(engine_of(), draft=draft, clock=None)
     text = batcher.add(TextRequest(name="a", ids=tuple(range(num_prompt)), max_new_tokens=20))
     while text.num_read < PAGE_SIZE:
         batcher.step()
@@ -144,7 +144,7 @@ def test_sampled_tokens_do_not_depend_on_the_draft_confidence_threshold() -> Non
     texts, steps = set(), set()
     for min_confidence in (0.0, 0.05, 1.0):
         batcher = Batcher(
-            engine_of(), draft=ModelDraft(engine_of(noise=0.02), 4, min_confidence=min_confidence)
+            engine_of(), draft=ModelDraft(engine_of(noise=0.02), 4, min_confidence=min_confidence), clock=None
         )
         text = batcher.add(TextRequest(name="a", ids=(1, 2), max_new_tokens=24, sampling=DRAWN))
         finish(batcher)
@@ -183,7 +183,7 @@ def test_tree_speculation_gives_the_same_tokens_as_plain_decoding(window: int) -
     engine = engine_of(window=window)
 
     def written(draft: Oracle | None) -> tuple[dict[str, list[int]], Batcher]:
-        batcher = Batcher(engine, draft=draft)
+        batcher = Batcher(engine, draft=draft, clock=None)
         texts = [
             batcher.add(TextRequest(name=str(ids), ids=ids, max_new_tokens=25))
             for ids in itertools.islice(prompts(), 3)

@@ -1,6 +1,7 @@
 """Tests of the tensor-parallel ranks that rank 0 starts: equal outputs, and reporting of a lost rank."""
 
 import functools
+import itertools
 import json
 import os
 import re
@@ -50,7 +51,7 @@ def scheduled(ranks):
     """Sequences that share a prefix, are preempted, stop at a string and are cancelled."""
     tokenizer, sampling = ranks.model.tokenizer, SamplingConfig(temperature=0.8, top_p=0.9, seed=3)
     request = functools.partial(TextRequest, max_new_tokens=30, sampling=sampling)
-    with ranks.batcher(max_rows=4) as batcher:
+    with ranks.batcher(max_rows=4, clock=itertools.count().__next__) as batcher:
         first = batcher.add(request(name="0", ids=(7,) * 20))
         while not first.finish_reason:
             batcher.step()

@@ -54,7 +54,7 @@ def test_medusa_training_resumes_exactly_and_its_heads_do_not_change_greedy_outp
     texts = []
     for num_guesses in (0, 6):
         draft = load_draft(folder_of(whole), num_guesses, model) if num_guesses else None
-        batcher = Batcher(engine, draft=draft)
+        batcher = Batcher(engine, draft=draft, clock=None)
         text = batcher.add(
             TextRequest(name="", ids=tuple(model.tokenizer.encode("the cat")), max_new_tokens=20)
         )

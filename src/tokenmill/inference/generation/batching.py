@@ -9,14 +9,15 @@ calling ``step`` in a loop. A *page* is a fixed-size block of the KV cache.
 
 Apart from rounding, a sequence's output depends only on its request: sampling is seeded by the request's name
 and the token index, and no sequence attends to another. Draft tokens (see ``speculation``) are verified in
-the same forward pass. With LongRoPE, a sequence is prefilled again when it outgrows the model's original
-context length.
+the same forward pass, and drafting pauses while it is slower than plain decoding (see ``throttle``). With
+LongRoPE, a sequence is prefilled again when it outgrows the model's original context length.
 """
 
 import contextlib
 import sys
+import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, Self
 
@@ -33,6 +34,7 @@ from tokenmill.inference.gpu.cache import fitting_tokens
 from tokenmill.inference.gpu.sizes import pass_tokens
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.inference.speculative.speculation import DraftTokens
+from tokenmill.inference.speculative.throttle import Clock, DraftThrottle, StepTiming
 
 __all__ = [
     "MAX_ROWS",
@@ -55,6 +57,8 @@ class ScheduledSequence:
     """The number of the sequence's tokens in the KV cache after the pass, not counting draft tokens."""
     num_guesses: int = 0
     """The maximum number of draft tokens that may follow the scheduled tokens."""
+    is_paused: bool = False
+    """Whether drafting is paused. ``num_guesses`` is then 0, and the draft should do as little as it can."""
 
     @property
     def is_complete(self) -> bool:
@@ -81,7 +85,14 @@ class Draft(Protocol):
         num_tokens: maximum draft tokens per step.
         switch_len: optional. The length at which a draft model's LongRoPE switches to its long factors.
         engine: optional. The engine of a draft model, whose KV cache shares the GPU's memory.
+        engines: optional. Further engines with a KV cache, such as those of MTP layers.
+        observe: optional. A method that gets the hidden states of each pass, as in ``PagedModel``.
+        state_bytes: optional. The bytes of hidden states that the draft stores for each cached token.
+        lookahead: optional. The number of later tokens on which the draft's KV cache depends at a position.
+            Sequences share a page only if these tokens are equal too.
         close: optional. A method that frees the draft model's KV cache.
+        is_typical: optional. Whether the draft uses typical acceptance. Drafting is then never paused for a
+            request that samples, because the output for its seed would depend on timing.
     """
 
     num_tokens: int
@@ -119,6 +130,27 @@ def _isolating(sequence: SequenceState, kind: type[Exception]) -> Iterator[None]
         sequence.error = f"{type(error).__name__}: {error}"
 
 
+def _choose_clock(engine: EngineLike, clock: Clock) -> Callable[[], float] | None:
+    """Replace the clock auto by the thread's CPU time if that covers a step, and otherwise by wall time.
+
+    On a CPU, the calling thread works during the whole step, and its CPU time leaves out other processes.
+    """
+    if clock != "auto":
+        return clock
+    waits = engine.stage.device.type != "cpu" or engine.model.layout.model.size > 1
+    return time.perf_counter if waits else time.thread_time
+
+
+def _describe_step(steps: Sequence[SequenceStep], seconds: float) -> StepTiming:
+    """Count the draft tokens of a finished step. A sequence whose sampling failed has an empty path."""
+    return StepTiming(
+        seconds=seconds,
+        num_sequences=len(steps),
+        num_proposed=sum(len(step.guesses.ids) for step in steps),
+        num_accepted=sum(len(step.path[1:]) for step in steps),
+    )
+
+
 class Batcher:
     """The continuous batching scheduler of one model. As a context manager, it closes itself.
 
@@ -131,6 +163,9 @@ class Batcher:
         draft: proposer for speculative decoding. With None, each sequence gets one token per step.
         cache_range: minimum and maximum size of the KV cache in tokens, with 0 for no bound. If they
             conflict, the minimum wins.
+        clock: returns the time in seconds, by which drafting is compared with plain decoding. With None,
+            drafting is never paused. With auto, the clock suits the device. The ranks of a sharded model
+            must agree on the pauses, so only a ``LeadingBatcher`` uses the clock there.
 
     Raises:
         ConfigError: there is a draft for a recurrent model, or the KV cache does not fit into the GPU.
@@ -141,8 +176,13 @@ class Batcher:
         max_tokens: maximum length of a sequence, prompt included.
         num_preempted: number of preemptions, each of which costs a new prefill.
         num_steps: number of sampling steps, summed over sequences.
+        num_proposed: number of draft tokens that the model has verified.
         num_guessed: number of accepted draft tokens.
+        num_paused: number of those ``num_steps`` in which drafting was paused.
+        is_drafting: whether the next step uses draft tokens.
     """
+
+    _leads_ranks = False
 
     def __init__(
         self,
@@ -151,6 +191,7 @@ class Batcher:
         max_rows: int = MAX_ROWS,
         draft: Draft | None = None,
         cache_range: tuple[int, int] | None = None,
+        clock: Clock = "auto",
     ) -> None:
         if draft is not None:
             check_speculation(engine)
@@ -161,20 +202,28 @@ class Batcher:
         self._draft = draft
         self.num_preempted = 0
         self.num_steps = 0
+        self.num_proposed = 0
         self.num_guessed = 0
+        self.num_paused = 0
+        self.is_drafting = draft is not None
+        decides_pauses = draft is not None and (self._leads_ranks or engine.model.layout.model.size == 1)
+        self._clock = _choose_clock(engine, clock) if decides_pauses else None
+        self._throttle = DraftThrottle()
         self.batch_tokens = engine.batch_tokens
         self._is_closed = False
         if engine.stage.device.type == "cuda" and not engine.config.batch_tokens:
             self.batch_tokens = pass_tokens(engine.model.config, engine.stage.dtype.itemsize)
         draft_engine = getattr(draft, "engine", None)
         engines = [engine] if draft_engine is None else [engine, draft_engine]
+        engines += getattr(draft, "engines", ())
+        self._lookahead: int = getattr(draft, "lookahead", 0)
         for model_engine in engines:  # run the check before the KV cache takes all free memory
             model_engine.check_first_step()
         with self._on_device():
             min_tokens, max_tokens = cache_range or (0, 0)
             num_pages = -(-self._cache_size(engines, min_tokens, max_tokens) // PAGE_SIZE)
             self._pages = Pages(num_pages)
-            self._model = PagedModel(engine, num_pages)
+            self._model = PagedModel(engine, num_pages, observe=getattr(draft, "observe", None))
             if draft is not None:
                 draft.begin(num_pages, engine.vocab_size)
         self.cache_tokens = num_pages * PAGE_SIZE
@@ -197,6 +246,7 @@ class Batcher:
                 num_rows=self._max_rows,
                 num_drafts=draft.num_tokens if draft else 0,
                 minimum=minimum,
+                extra_token_bytes=getattr(draft, "state_bytes", 0),
             )
         return max(min(size, maximum or size), minimum)
 
@@ -240,6 +290,11 @@ class Batcher:
     def num_growing(self) -> int:
         """The number of running sequences, in prefill or decode."""
         return len(self._running)
+
+    @property
+    def acceptance_rate(self) -> float | None:
+        """The share of the verified draft tokens that were accepted, or None if there were none."""
+        return self.num_guessed / self.num_proposed if self.num_proposed else None
 
     def check(self, request: TextRequest) -> None:
         """Validate a request.
@@ -318,21 +373,27 @@ class Batcher:
         scheduled = self._schedule()
         if not scheduled:
             return []
+        has_prefill = any(entry.text.num_left > 1 for entry in scheduled)
+        began = self._clock() if self._clock else 0.0
         with self._on_device():
             drafts = [DraftTokens()] * len(scheduled)
             if self._draft is not None:
-                scheduled = [self._reserve_draft_slots(entry, self._draft.num_tokens) for entry in scheduled]
+                scheduled = [self._plan_drafts(entry, self._draft) for entry in scheduled]
                 drafts = self._draft.guess(scheduled)
             pairs = list(zip(scheduled, drafts, strict=True))
             logits_rv, states_rh = self._model.forward([entry.model_input(draft) for entry, draft in pairs])
             to_sample = [(entry.text, draft) for entry, draft in pairs if entry.is_complete]
-            self._sample(SequenceStep.of(to_sample, self.max_tokens), logits_rv, states_rh)
+            steps = SequenceStep.of(to_sample, self.max_tokens)
+            self._sample(steps, logits_rv, states_rh)
+        if self._clock:  # sampling has waited for the GPU, so the time covers the whole pass
+            self._throttle.record(None if has_prefill else _describe_step(steps, self._clock() - began))
+            self.is_drafting = self._throttle.is_drafting
         # Record what is now in the KV cache, offer it to the prefix cache, and retire finished sequences.
         for entry in scheduled:
             sequence = entry.text
             sequence.num_read = max(sequence.num_read, entry.end)
             if self._caches_prefixes:
-                sequence.name_pages(self._pages)
+                sequence.name_pages(self._pages, self._lookahead)
             if sequence.finish_reason:
                 self._remove(sequence)
         return [sequence for sequence, _ in to_sample]
@@ -354,6 +415,7 @@ class Batcher:
             # Accepted draft tokens are in the KV cache already, so only the newest token is left to read.
             step.sequence.num_read = step.sequence.num_tokens - 1
             self.num_steps += 1
+            self.num_proposed += len(step.guesses.ids)
             self.num_guessed += len(step.path) - 1
 
     def _sample_on_device(self, steps: Sequence[SequenceStep], logits_rv: Tensor) -> None:
@@ -421,6 +483,15 @@ class Batcher:
                 pauses[sequence] = 0
         return pauses
 
+    def _plan_drafts(self, scheduled: ScheduledSequence, draft: Draft) -> ScheduledSequence:
+        """Allow a sequence its draft tokens, or mark it as paused."""
+        needs_drafts = getattr(draft, "is_typical", False) and scheduled.text.request.sampling.temperature
+        if self.is_drafting or needs_drafts:
+            return self._reserve_draft_slots(scheduled, draft.num_tokens)
+        if scheduled.is_complete:
+            self.num_paused += 1
+        return ScheduledSequence(text=scheduled.text, end=scheduled.end, is_paused=True)
+
     def _reserve_draft_slots(self, scheduled: ScheduledSequence, limit: int) -> ScheduledSequence:
         """Reserve slots for up to ``limit`` draft tokens, as length limits and free pages allow."""
         sequence = scheduled.text
@@ -484,7 +555,7 @@ class Batcher:
             sequence = self._waiting[0]
             sequence.num_switches = self._num_switches(sequence)
             if self._caches_prefixes:
-                sequence.hash_pages()
+                sequence.hash_pages(self._lookahead)
             cached_pages = self._pages.find(sequence.keys)
             if len(cached_pages) < len(sequence.keys) and sequence.keys[len(cached_pages)] in in_flight:
                 self._pages.release(cached_pages)

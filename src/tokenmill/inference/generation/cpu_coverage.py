@@ -26,7 +26,7 @@ TAKEN = frozenset(
         *("rope_original_seq_len", "rope_short_factors", "rope_long_factors", "rope_min_turns"),
         *("rope_max_turns", "rope_magnitude", "rope_truncate", "rope_score_mscale", "query_growth"),
         *("experts", "num_dense_layers", "mamba", "delta_net", "attention_layers"),
-        *("mup_base_hidden_size", "mup_base_head_dim", "init", "init_std", "model_type"),
+        *("mup_base_hidden_size", "mup_base_head_dim", "init", "init_std", "model_type", "num_mtp_layers"),
         *("mamba.num_heads", "mamba.head_dim", "mamba.state_size", "mamba.num_groups", "mamba.conv_size"),
         *("mamba.min_dt", "mamba.max_dt", "delta_net.num_key_heads", "delta_net.num_heads"),
         *("delta_net.key_dim", "delta_net.value_dim", "delta_net.conv_size"),

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.quantization.quantised import QuantisedEmbedding, QuantisedLinear
+from tokenmill.inference.speculative.mtp_decoder import MtpInput
 from tokenmill.kernels.cpu.numba_ops import Floats
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.cpu.pass_program import AttentionOptions, Program
@@ -121,10 +122,17 @@ class ModelSteps:
         self.blocks = Program(may_round_to_bfloat16=may_round)
         self.head = Program(may_round_to_bfloat16=may_round)
         # For each embedding table: the table, the factor of its rows, and the buffer that ``embed`` writes.
-        self._embeddings = [(_table(model.embed), config.embedding_factor, self._stream.numpy())]
-        self._positions = _table(model.embed.positions) if config.learned_positions else None
+        self._embeddings: list[tuple[Any, float, Floats]] = []
+        self._positions = None
+        self._is_mtp = isinstance(model.embed, MtpInput)
+        embedding = model.embed.tokens if self._is_mtp else model.embed
+        if self._is_mtp:
+            self._add_mtp_input(model.embed)
+        else:
+            self._embeddings.append((_table(embedding), config.embedding_factor, self._stream.numpy()))
+            self._positions = _table(embedding.positions) if config.learned_positions else None
         per_layer = self._add_per_layer_inputs(model.embed.per_layer) if config.per_layer_size else ()
-        for layer, block in enumerate(model.layers.values()):
+        for layer, block in enumerate(model.layers.values(), start=model.chunk.first_layer):
             self._add_block(block, layer)
             if per_layer:
                 gate = self._project(block.per_layer.input_gate, self._stream, "gate")
@@ -135,22 +143,38 @@ class ModelSteps:
         # The final norm and the output layer.
         self._normalise(model.norm, self._stream, self.normed)
         self._scale(self.normed, config.output_factor)
-        self.head.multiply(
-            self.normed, _weight(model.embed if model.head is None else model.head), self.logits
-        )
+        self.head.multiply(self.normed, _weight(embedding if model.head is None else model.head), self.logits)
         if config.logit_soft_cap:
             self.head.apply("soft_cap", self.logits, self.logits, factor=config.logit_soft_cap)
 
     def embed(self, ids: list[int], positions: Sequence[int]) -> None:
         """Write the embeddings of the tokens of a pass."""
         # Copy with NumPy: torch would wake its own threads, which then compete with the threads of the pass.
-        for table, factor, buffer in self._embeddings:
-            buffer[: len(ids)] = _look_up(table, ids) * np.float32(factor)
+        rows_by_table = [ids] * len(self._embeddings)
+        if self._is_mtp:  # an input id names a token and the slot of a hidden state
+            vocab_size = self._config.vocab_size
+            rows_by_table = [[id % vocab_size for id in ids], [id // vocab_size for id in ids]]
+        for (table, factor, buffer), rows in zip(self._embeddings, rows_by_table, strict=True):
+            buffer[: len(ids)] = _look_up(table, rows) * np.float32(factor)
         if self._positions is not None:  # only draft tokens go beyond the table
             last = self._config.learned_positions - 1
             self._stream.numpy()[: len(ids)] += _look_up(
                 self._positions, [min(position, last) for position in positions]
             )
+
+    def _add_mtp_input(self, module: MtpInput) -> None:
+        """Add the steps of ``MtpInput``, which normalise an embedding and a hidden state and project both."""
+        config = self._config
+        joined = self._buffer("joined", 2 * config.hidden_size)
+        embedded, hidden = np.split(joined.numpy(), 2, axis=1)
+        self._embeddings.append((_table(module.tokens), config.embedding_factor, embedded))
+        self._embeddings.append((module.states, 1 / config.output_factor, hidden))
+        # One step normalises both halves, each with its own weight.
+        norms: list[Any] = [module.embed_norm, module.hidden_norm]
+        weights = torch.stack([_norm_weight(norm) for norm in norms])
+        biases = torch.stack([_floats(norm.bias) for norm in norms]) if config.norm_kind == "layer" else None
+        self.blocks.normalise(joined, weights, config.norm_eps, joined, biases)
+        self.blocks.multiply(joined, _weight(module.projection), self._stream)
 
     def _add_per_layer_inputs(self, module: Any) -> Sequence[Tensor]:
         """Add the steps of ``PerLayerEmbedding``, and return the per-layer input of each block."""
@@ -315,11 +339,8 @@ class ModelSteps:
         """Add the step of a norm and return ``outputs``, or return ``inputs`` if ``norm`` is None."""
         if norm is None:
             return inputs
-        weight = _floats(norm.weight)
-        if isinstance(norm, RMSNorm) and norm.adds_one:
-            weight = weight + 1
         bias = _floats(norm.bias) if isinstance(norm, LayerNorm) else None
-        self.blocks.normalise(inputs, weight, self._config.norm_eps, outputs, bias)
+        self.blocks.normalise(inputs, _norm_weight(norm), self._config.norm_eps, outputs, bias)
         return outputs
 
     def _scale(self, rows: Tensor, factor: float) -> None:
@@ -352,6 +373,12 @@ def _weight(layer: Any) -> Any:
     if isinstance(layer, QuantisedLinear | QuantisedEmbedding):
         return layer.stored
     return layer.weight.detach().contiguous()
+
+
+def _norm_weight(norm: Any) -> Tensor:
+    """Return the factors by which a norm multiplies its normalised values."""
+    weight = _floats(norm.weight)
+    return weight + 1 if isinstance(norm, RMSNorm) and norm.adds_one else weight
 
 
 def _floats(values: Tensor) -> Tensor:

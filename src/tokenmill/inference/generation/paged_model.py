@@ -5,7 +5,7 @@ decoder, a compiled graph, or else torch's eager modules.
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from tokenmill.inference.generation.cpu_matmuls import CpuMatmuls
 from tokenmill.inference.generation.paged_cache import PagedPass, PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.gpu.decoder import GpuDecoder
+from tokenmill.inference.uploads import upload
 from tokenmill.kernels.checking.fast_paths import is_on
 
 __all__ = ["PagedModel", "SequenceInput", "SequenceOutput", "uses_gpu"]
@@ -71,9 +72,20 @@ def uses_gpu(engine: EngineLike) -> bool:
 
 
 class PagedModel:
-    """An engine together with a paged KV cache of ``num_pages`` pages."""
+    """An engine together with a paged KV cache of ``num_pages`` pages.
 
-    def __init__(self, engine: EngineLike, num_pages: int) -> None:
+    If ``observe`` is given, each forward pass calls it with the sequences' new positions and the hidden
+    states [T, H] of all those positions. That needs a model without pipeline stages.
+    """
+
+    def __init__(
+        self,
+        engine: EngineLike,
+        num_pages: int,
+        *,
+        observe: Callable[[Sequence[PagedSpan], Tensor], None] | None = None,
+    ) -> None:
+        self._observe = observe
         dtype = torch.bfloat16 if engine.config.cache_dtype == "bfloat16" else None
         self.engine = engine
         num_padding_pages = 1 if uses_gpu(engine) else 0  # the GPU decoder writes its padding to a spare page
@@ -104,12 +116,15 @@ class PagedModel:
         parts = [sequence.part for sequence in inputs]
         lengths = [sequence.text_len for sequence in inputs]
         if self._gpu is not None:
-            return self._outputs(self._gpu.states(ids, parts, lengths, _scored_indices(inputs)), inputs)
+            states = self._gpu.states(ids, parts, lengths, self._wanted_indices(inputs))
+            return self._outputs(None if states is None else self._keep_scored(states, inputs, parts), inputs)
         if self._cpu is not None and self._cpu.suits(len(ids)):
-            states_rh = torch.from_numpy(self._cpu.states(ids, parts, lengths, _scored_indices(inputs)))
+            states_rh = torch.from_numpy(self._cpu.states(ids, parts, lengths, self._wanted_indices(inputs)))
+            states_rh = self._keep_scored(states_rh, inputs, parts)
             return SequenceOutput(self._cpu.logits(states_rh), states_rh.to(self.engine.stage.dtype))
         if self._compiled is not None and all(len(item.ids) == item.num_scored == 1 for item in inputs):
-            return SequenceOutput(*self._compiled.read(ids, parts, lengths))
+            logits_rv, states_rh = self._compiled.read(ids, parts, lengths)
+            return SequenceOutput(logits_rv, self._keep_scored(states_rh, inputs, parts))
         # The eager pass needs single-token sequences first, so sort by length and restore the order after it.
         order = sorted(range(len(inputs)), key=lambda index: len(inputs[index].ids))
         with self._matmuls.applied() if self._matmuls else contextlib.nullcontext():
@@ -119,6 +134,23 @@ class PagedModel:
             return output
         rows = sorted(range(len(input_of_row)), key=input_of_row.__getitem__)
         return SequenceOutput(output.logits[rows], output.states[rows])
+
+    def _wanted_indices(self, inputs: Sequence[SequenceInput]) -> Sequence[int]:
+        """Return the indices, among all new tokens, of the tokens whose hidden states are needed."""
+        if self._observe is None:
+            return _scored_indices(inputs)
+        return range(sum(len(sequence.ids) for sequence in inputs))
+
+    def _keep_scored(
+        self, wanted_th: Tensor, inputs: Sequence[SequenceInput], parts: Sequence[PagedSpan]
+    ) -> Tensor:
+        """Pass the states of ``_wanted_indices`` to the observer, and return those of the scored tokens."""
+        if self._observe is None:
+            return wanted_th
+        self._observe(parts, wanted_th)
+        if all(sequence.num_scored == len(sequence.ids) for sequence in inputs):
+            return wanted_th
+        return wanted_th.index_select(0, upload([_scored_indices(inputs)], wanted_th.device)[0])
 
     def settled_memory(self) -> PageMemory:
         """Apply the slot moves that ``keep`` has deferred, and return the KV cache."""
@@ -181,7 +213,7 @@ class PagedModel:
         engine = self.engine
         device = engine.stage.device
         parts = [sequence.part for sequence in inputs]
-        wanted = _scored_indices(inputs)
+        wanted = list(self._wanted_indices(inputs))
         ids = [token for sequence in inputs for token in sequence.ids]
         positions = [position for part in parts for position in part.places]
         paged_pass = PagedPass(self._memory, parts, device, engine.model.config.sliding_window)
@@ -198,7 +230,9 @@ class PagedModel:
             wanted=torch.tensor(wanted or [len(ids) - 1], device=device),
             **options,
         )
-        return self._outputs(None if hidden_bsh is None else hidden_bsh[0, : len(wanted)], inputs)
+        if hidden_bsh is None:
+            return self._outputs(None, inputs)
+        return self._outputs(self._keep_scored(hidden_bsh[0, : len(wanted)], inputs, parts), inputs)
 
 
 def _scored_indices(inputs: Sequence[SequenceInput]) -> list[int]:

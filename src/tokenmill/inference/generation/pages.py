@@ -20,18 +20,28 @@ MAX_ROWS = 256
 """Default limit on running sequences."""
 
 
-def page_keys(ids: Sequence[int], first: bytes = b"") -> list[bytes]:
+def find_slots(pages: Sequence[int], start: int, end: int) -> list[int]:
+    """Return the cache slots of a sequence's positions from ``start`` up to ``end``.
+
+    >>> find_slots([4, 1], 15, 18)
+    [79, 16, 17]
+    """
+    return [pages[position // PAGE_SIZE] * PAGE_SIZE + position % PAGE_SIZE for position in range(start, end)]
+
+
+def page_keys(ids: Sequence[int], first: bytes = b"", lookahead: int = 0) -> list[bytes]:
     """Return the prefix hash of each full page of a sequence.
 
     The salt ``first`` keeps apart sequences with equal ids whose keys and values are computed differently.
+    A hash also covers the ``lookahead`` ids after its page. A page with fewer ids after it gets no hash.
 
     >>> one, other = page_keys(range(40)), page_keys([*range(32), 7])
     >>> len(one), one == other, one == page_keys([1, *range(39)])
     (2, True, False)
     """
     keys = [first]
-    for start in range(0, len(ids) - PAGE_SIZE + 1, PAGE_SIZE):
-        keys.append(next_key(keys[-1], ids[start : start + PAGE_SIZE]))
+    for start in range(0, len(ids) - PAGE_SIZE - lookahead + 1, PAGE_SIZE):
+        keys.append(next_key(keys[-1], ids[start : start + PAGE_SIZE + lookahead]))
     return keys[1:]
 
 

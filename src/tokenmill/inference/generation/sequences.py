@@ -103,14 +103,14 @@ class SequenceState:
         self.num_read = num_known * PAGE_SIZE
         self._num_cached_pages = num_known
 
-    def name_pages(self, pages: Pages) -> None:
-        """Add newly filled pages to the prefix cache."""
-        for index in range(self._num_cached_pages, self.num_read // PAGE_SIZE):
+    def name_pages(self, pages: Pages, lookahead: int = 0) -> None:
+        """Add newly filled pages to the prefix cache. ``lookahead`` is as in ``page_keys``."""
+        num_final = min(self.num_read, self.num_tokens - lookahead)
+        for index in range(self._num_cached_pages, num_final // PAGE_SIZE):
             if index == len(self.keys):
                 previous_key = self.keys[-1] if self.keys else bytes(self.num_switches)
-                self.keys.append(
-                    next_key(previous_key, self.part(index * PAGE_SIZE, (index + 1) * PAGE_SIZE))
-                )
+                ids = self.part(index * PAGE_SIZE, (index + 1) * PAGE_SIZE + lookahead)
+                self.keys.append(next_key(previous_key, ids))
             pages.name(self.pages[index], self.keys[index])
             self._num_cached_pages = index + 1
 
@@ -124,15 +124,17 @@ class SequenceState:
         self._all_ids.extend(self.part(len(self._all_ids), self.num_tokens))
         return self._all_ids
 
-    def hash_pages(self) -> None:
+    def hash_pages(self, lookahead: int = 0) -> None:
         """Compute the prefix hashes ``keys`` for admission, unless they are up to date.
 
-        The last token is left out, because it must go through the model to produce logits.
+        The last token's page is left out, because that token must go through the model to produce logits.
+        ``lookahead`` is as in ``page_keys``.
         """
         if self._hashed != (self.num_tokens, self.num_switches):
             self._hashed = self.num_tokens, self.num_switches
             salt = bytes(self.num_switches)  # pages are shared only under the same RoPE factors
-            self.keys = page_keys(self.part(0, self.num_tokens - 1), salt)
+            end = self.num_tokens if lookahead else self.num_tokens - 1
+            self.keys = page_keys(self.part(0, end), salt, lookahead)
 
     def append(self, token: int, score: TokenScore | None, max_tokens: int) -> None:
         """Append a token, and set the finish reason if it ends the sequence."""

@@ -35,18 +35,25 @@ def token_bytes(engine: EngineLike) -> int:
 
 
 def fitting_tokens(
-    engines: Sequence[EngineLike], *, num_tokens: int, num_rows: int, num_drafts: int, minimum: int = 0
+    engines: Sequence[EngineLike],
+    *,
+    num_tokens: int,
+    num_rows: int,
+    num_drafts: int,
+    minimum: int = 0,
+    extra_token_bytes: int = 0,
 ) -> int:
     """Return the KV cache size, in tokens, that fits into the free memory of every rank of a model.
 
     The result is no larger than ``num_rows`` sequences of full length can use. This is a collective call.
 
     Args:
-        engines: the model, and a draft model if there is one.
+        engines: the model, and any draft model or MTP layers.
         num_tokens: tokens of the largest pass.
         num_rows: maximum running sequences.
         num_drafts: maximum draft tokens of a sequence.
         minimum: a lower bound of the result, which applies even if that many tokens may not fit.
+        extra_token_bytes: memory that a cached token takes outside the engines' KV caches.
 
     Raises:
         ConfigError: not even one page fits.
@@ -67,7 +74,7 @@ def fitting_tokens(
     if len(engines) > 1:  # the distributions that the draft tokens were sampled from
         reserved += 4 * num_scored * engine.vocab_size
     max_pages = num_rows * -(-engine.seq_len // PAGE_SIZE)
-    page_bytes = PAGE_SIZE * sum(map(token_bytes, engines))
+    page_bytes = PAGE_SIZE * (sum(map(token_bytes, engines)) + extra_token_bytes)
     local_pages = min((free - reserved) // page_bytes, max_pages) if page_bytes else max_pages
     # The rank with the fewest pages decides. Its free memory goes into the error.
     num_pages, free = min(gather_objects((local_pages, free), engine.model.layout.model))

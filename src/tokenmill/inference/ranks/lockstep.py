@@ -6,6 +6,7 @@
 The server, the batch job and the Python API use a ``LeadingBatcher`` on rank 0, while the other ranks run
 ``follow``. Scheduling depends only on these calls, so all ranks schedule alike. Each rank searches for stop
 strings itself. Only rank 0 runs the grammars of structured outputs, and it sends their masks to the others.
+Rank 0 alone times the steps, and tells the others whether to draft.
 The ranks compare a digest of each step, to detect if they ever diverge.
 """
 
@@ -23,6 +24,7 @@ from tokenmill.inference.generation.batching import Batcher, Draft, SequenceStat
 from tokenmill.inference.generation.detokenise import StopStrings
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
+from tokenmill.inference.speculative.throttle import Clock
 
 __all__ = ["LeadingBatcher", "follow", "naming_lost_rank"]
 
@@ -57,6 +59,7 @@ class _Step:
 
     digest: int
     """Rank 0's digest of the previous step, which each rank compares with its own."""
+    is_drafting: bool
 
 
 @dataclass(frozen=True)
@@ -89,14 +92,24 @@ class LeadingBatcher(Batcher):
         failure: the error that put the ranks out of sync, or None.
     """
 
-    def __init__(self, engine: Engine, ranks: RankProcesses, *, max_rows: int, draft: Draft | None) -> None:
+    _leads_ranks = True
+
+    def __init__(
+        self,
+        engine: Engine,
+        ranks: RankProcesses,
+        *,
+        max_rows: int,
+        draft: Draft | None,
+        clock: Clock = "auto",
+    ) -> None:
         self.ranks = ranks
         self.failure: BaseException | None = None
         self._numbers: dict[SequenceState, int] = {}  # the number by which all ranks refer to a sequence
         self._unsent: list[_Add | _Cancel] = []
         self._num_added = 0
         self._digest = 0
-        super().__init__(engine, max_rows=max_rows, draft=draft)
+        super().__init__(engine, max_rows=max_rows, draft=draft, clock=clock)
 
     def add_text(self, text: SequenceState) -> None:
         """Queue a sequence here, and on the other ranks with the next step."""
@@ -131,7 +144,7 @@ class LeadingBatcher(Batcher):
 
     def step(self) -> list[SequenceState]:
         """Run ``Batcher.step`` on all ranks. Raises GangError if a rank is lost."""
-        with self._together(_Step(self._digest)):
+        with self._together(_Step(self._digest, self.is_drafting)):
             changed = super().step()
         self._digest = _digest(changed, self._numbers)
         for sequence in changed:
@@ -201,6 +214,7 @@ class _Follower:
         elif isinstance(action, _Call):
             action.function(self._batcher, *action.arguments)
         else:
+            self._batcher.is_drafting = action.is_drafting
             self._step(action.digest)
 
     def _step(self, digest: int) -> None:

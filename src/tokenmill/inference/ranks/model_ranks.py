@@ -28,6 +28,7 @@ from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher, follow, naming_lost_rank
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
+from tokenmill.inference.speculative.throttle import Clock
 from tokenmill.kernels.checking.fast_paths import FastPath, off_now, turn_off
 from tokenmill.parallel.collectives import FileStore, Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
@@ -55,19 +56,23 @@ class ModelRanks:
     others: RankProcesses | None = None
 
     @contextlib.contextmanager
-    def batcher(self, *, max_rows: int) -> Iterator[Batcher]:
+    def batcher(self, *, max_rows: int, clock: Clock = "auto") -> Iterator[Batcher]:
         """Open a new batcher on all ranks. Its KV cache is freed when the block ends.
+
+        The arguments are those of ``Batcher``.
 
         Raises:
             GangError: a rank is lost.
         """
         if self.others is None:
-            with Batcher(self.model.engine, max_rows=max_rows, draft=self.draft) as batcher:
+            with Batcher(self.model.engine, max_rows=max_rows, draft=self.draft, clock=clock) as batcher:
                 yield batcher
             return
         self.others.send(max_rows)
         with naming_lost_rank(self.others):
-            leader = LeadingBatcher(self.model.engine, self.others, max_rows=max_rows, draft=self.draft)
+            leader = LeadingBatcher(
+                self.model.engine, self.others, max_rows=max_rows, draft=self.draft, clock=clock
+            )
         with leader, recording_errors():
             yield leader
             if leader.failure is not None:

@@ -1,4 +1,4 @@
-"""The proposers of draft tokens for speculative decoding: n-gram lookup, a smaller model, or Medusa heads.
+"""The proposers of draft tokens for speculative decoding: n-gram lookup, a smaller model, Medusa or MTP.
 
 ``load_draft`` turns the option ``--draft`` into one of them. ``Batcher`` then asks it for draft tokens before
 each forward pass of the *target* model, which is the model being served.
@@ -6,7 +6,6 @@ each forward pass of the *target* model, which is the model being served.
 
 import json
 import logging
-import weakref
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -26,11 +25,12 @@ from tokenmill.inference.generation.batching import Draft, ScheduledSequence, ch
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, uses_gpu
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import Array, distribution, draw, greedy_token, rough_probability
-from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.inference.gpu.sampling import LogitsRow, sample_drafts
 from tokenmill.inference.loading import LoadedModel, inspect_model, load_resolved
 from tokenmill.inference.resolving import ResolvedModel, folder_of, resolve_model
+from tokenmill.inference.speculative.catching_up import CacheGaps, forward_in_passes
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaDraft, load_heads
+from tokenmill.inference.speculative.mtp import load_mtp_draft
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.packed_products import KINDS
@@ -40,6 +40,8 @@ __all__ = ["load_draft"]
 
 NGRAM = "ngram"
 """The value of ``--draft`` that selects n-gram lookup, which needs no model."""
+MTP = "mtp"
+"""The value of ``--draft`` that selects the model's own layers for multi-token prediction."""
 _NGRAM_TOKENS = (4, 3, 2)
 """Suffix lengths to search for earlier in the sequence, longest first."""
 _QUANTIZATIONS = ("auto", "none", *KINDS)
@@ -57,7 +59,7 @@ def load_draft(
     """Load the proposer of draft tokens for a target model.
 
     Args:
-        name: ngram, Medusa heads, or a smaller model, named as for ``load_model``.
+        name: ngram, mtp, Medusa heads, or a smaller model, named as for ``load_model``.
         num_tokens: maximum draft tokens per step.
         model: the target model, whose engine options a draft model inherits.
         is_typical: use typical acceptance, as in ``DraftTokens``. Only for Medusa heads.
@@ -65,12 +67,13 @@ def load_draft(
             stays packed on a CPU. Any other model gets the target's quantization, or else six bits on a CPU.
 
     Raises:
-        ConfigError: the smaller model has another vocabulary, the heads belong to another model, or the
-            quantization is unknown or is given without a draft model.
+        ConfigError: the smaller model has another vocabulary, the heads belong to another model, the
+            model has no MTP layers, or the quantization is unknown or is given without a draft model.
         InputError, FormatError: as ``load_model``.
     """
-    heads = None if name in ("", NGRAM) else _heads_at(name)
-    _check_quantization(quantization, has_model=heads is None and name not in ("", NGRAM))
+    is_path = name not in ("", NGRAM, MTP)
+    heads = _heads_at(name) if is_path else None
+    _check_quantization(quantization, has_model=is_path and heads is None)
     if heads is not None:
         medusa = load_heads(heads, model.engine, where=name)
         return MedusaDraft(model.engine, medusa, num_tokens, is_typical=is_typical)
@@ -83,6 +86,8 @@ def load_draft(
         )
     if name == NGRAM:
         return NgramDraft(num_tokens)
+    if name == MTP:
+        return load_mtp_draft(model.url, model.engine, num_tokens)
     source = resolve_model(name)
     config = _choose_config(source, model.engine.config, quantization)
     draft = load_resolved(source, config, known=model.tokenizer, start=model.start)
@@ -225,6 +230,9 @@ class ModelDraft:
     Each pass of the draft model proposes one token per sequence. On a CPU, a sequence stops early when the
     product of its proposals' probabilities falls below ``min_confidence``. Like ``num_tokens``, that does not
     change the output.
+
+    While drafting is paused, the draft model skips greedy sequences, and catches up after the pause. It still
+    runs one pass per token for a sequence that samples, so that the output does not depend on timing.
     """
 
     def __init__(self, engine: Engine, num_tokens: int, *, min_confidence: float = 0.0) -> None:
@@ -232,8 +240,6 @@ class ModelDraft:
         self.num_tokens = num_tokens
         self.engine = engine
         self._min_confidence = min_confidence
-        # The position of each sequence's last draft token, if no pass has put it into the KV cache.
-        self._unread = weakref.WeakKeyDictionary[SequenceState, int]()
         self._vocab_size = 0
         self._has_warned = False
         self.switch_len = engine.model.config.switch_len
@@ -241,15 +247,31 @@ class ModelDraft:
     def begin(self, num_pages: int, vocab_size: int) -> None:
         """Allocate the KV cache."""
         self._model = PagedModel(self.engine, num_pages)
+        self._gaps = CacheGaps()
         self._vocab_size = vocab_size
 
     def guess(self, planned: Sequence[ScheduledSequence]) -> list[DraftTokens]:
         """Propose draft tokens for each sequence. Sequences that need fewer leave the batch early."""
+        running = []
+        for index, entry in enumerate(planned):
+            if entry.is_paused and not entry.text.request.sampling.temperature:
+                self._gaps.add(entry.text.pages, entry.text.num_read, entry.end)
+            else:
+                running.append(index)
+        if not running:
+            return [DraftTokens()] * len(planned)
+        with self._gaps.filling():
+            samples = self._run(planned, {index: self._first_input(planned[index]) for index in running})
+        return [self._propose(entry, drawn) for entry, drawn in zip(planned, samples, strict=True)]
+
+    def _run(
+        self, planned: Sequence[ScheduledSequence], inputs: dict[int, SequenceInput]
+    ) -> list[list[DraftSample]]:
+        """Return each sequence's samples. ``inputs`` are those of the first pass, by index in ``planned``."""
         samples: list[list[DraftSample]] = [[] for _ in planned]
         confidences = [1.0] * len(planned)
-        inputs = {index: self._first_input(entry) for index, entry in enumerate(planned)}
         while inputs:
-            logits_rv, _ = self._model.forward([self._within_vocabulary(item) for item in inputs.values()])
+            logits_rv, _ = forward_in_passes(self._model, [*map(self._within_vocabulary, inputs.values())])
             # A sequence that is still in the middle of its prefill has no row of logits.
             drafting = [index for index in inputs if planned[index].is_complete]
             rows = []
@@ -263,17 +285,17 @@ class ModelDraft:
                 confidences[index] *= probability
                 if self._continues(planned[index], len(samples[index]), confidences[index]):
                     inputs[index] = _next_input(planned[index], samples[index])
-        return [self._propose(entry, drawn) for entry, drawn in zip(planned, samples, strict=True)]
+        return samples
 
     def _first_input(self, planned: ScheduledSequence) -> SequenceInput:
         """Return a sequence's input for the draft model's first pass of a step.
 
-        It is the target's input. If the previous step's last draft token was accepted but is not in the
-        draft's KV cache, that token is put in front.
+        It is the target's input, after any tokens that the draft's KV cache lacks: those of a pause, or the
+        previous step's last draft token.
         """
         target_input = planned.model_input(DraftTokens())
-        start = target_input.start - 1
-        if self._unread.pop(planned.text, None) != start:
+        start = self._gaps.claim(target_input.pages, target_input.start, planned.end)
+        if start == target_input.start:
             return target_input
         return replace(target_input, start=start, ids=planned.text.part(start, planned.end))
 
@@ -305,7 +327,7 @@ class ModelDraft:
             return DraftTokens()
         count = min(self._count_draft_tokens(planned, len(samples)), planned.num_guesses)
         if count == len(samples):
-            self._unread[planned.text] = planned.end + count - 1
+            self._gaps.add(planned.text.pages, planned.end + count - 1, planned.end + count)
         drawn = tuple(samples) if planned.text.request.sampling.temperature else ()
         return DraftTokens(ids=tuple(sample.token for sample in samples[:count]), drawn=drawn)
 

@@ -78,7 +78,7 @@ class MedusaDraft:
     ) -> None:
         self.num_tokens = num_tokens
         self._heads = heads
-        self._is_typical = is_typical
+        self.is_typical = is_typical
         # Use the CPU decoder's output layer if it supports the model, and otherwise the stage's.
         self._logits = (cpu_decoder(engine.model, PageMemory(1), 1) or engine.stage).logits
 
@@ -107,7 +107,7 @@ class MedusaDraft:
             drafts[index] = DraftTokens(
                 ids=tuple(int(ids[len(path) - 1][path[-1]]) for path in paths),
                 parents=_parents(paths),
-                is_typical=self._is_typical,
+                is_typical=self.is_typical,
             )
         return drafts
 

@@ -153,7 +153,8 @@ class Program:
     ) -> None:
         """Add an RMSNorm step, or a LayerNorm step if there is a bias.
 
-        Each group of W consecutive values is normalised separately. ``weight`` is [W] or [groups, W].
+        Each group of W consecutive values is normalised separately. ``weight`` and ``bias`` are [W] or
+        [groups, W].
         """
         width = weight.shape[-1]
         code = step_kernel(row_code.normalise, is_layer_norm=bias is not None)

@@ -75,7 +75,7 @@ def apply(step: StepCode, first: Value, end: Value, *, function: str, multiplies
 def normalise(step: StepCode, first: Value, end: Value, *, is_layer_norm: bool) -> None:
     """Emit the kernel for RMSNorm, or for LayerNorm with the bias ``added``.
 
-    The weights of a token's consecutive rows are ``row_bytes`` apart.
+    The weights and biases of a token's consecutive rows are ``row_bytes`` apart.
     """
 
     def one_row(token: Value, row: Value) -> None:
@@ -94,7 +94,7 @@ def normalise(step: StepCode, first: Value, end: Value, *, is_layer_norm: bool) 
         def one_vector(offset: Value, count: int) -> None:
             result = centred((inputs + offset).floats(count)) * scale * (weight + offset).floats(count)
             if is_layer_norm:
-                result += (step["added"] + offset).floats(count)
+                result += (step["added"] + row * step["row_bytes"] + offset).floats(count)
             (outputs + offset).store(result)
 
         step.across(step["width"], one_vector)
