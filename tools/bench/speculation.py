@@ -7,10 +7,10 @@ time after its first token, for the first few, with all drafts in turns.
 
 Results:
 
-docs/reference/performance.md has the speeds and the hardware. No greedy output changes. A step accepts 0.27
-draft tokens of `ngram`, 0.21 of the Medusa heads, and 0.17 of the draft model, which is unquantized and never
-stops early. Heads and draft model were trained for some minutes on 370 other completions of the model, which
-is too little to pay for their work.
+docs/reference/performance.md has the speeds and the hardware. No greedy output changes. Without pauses in
+drafting, a step accepts 0.27 draft tokens of `ngram`, 0.21 of the Medusa heads, and 0.17 of the draft model,
+which is unquantized and never stops early. Heads and draft model were trained for some minutes on 370 other
+completions of the model, which is too little to pay for their work.
 """
 
 import argparse

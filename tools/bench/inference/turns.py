@@ -1,7 +1,7 @@
 """Chat prompts, and the timing of several ways to answer them, which take turns step by step."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from tokenmill.api.model_options import TextOptions
@@ -41,6 +41,7 @@ class Side:
     texts: list[list[int]] = field(default_factory=list)
     num_tokens: int = 0
     seconds: float = 0.0
+    clock: Callable[[], float] = time.perf_counter
 
     @property
     def token_seconds(self) -> float:
@@ -65,7 +66,7 @@ def answer_in_turns(sides: Sequence[Side], requests: Sequence[Sequence[TextReque
     while running := [(side, texts) for side, texts in running if side.batcher.num_growing]:
         counts = [sum(len(text.ids) for text in texts) for _, texts in running]
         side, texts = running[counts.index(min(counts))]
-        began = time.perf_counter()
+        began = side.clock()
         side.batcher.step()
-        side.seconds += time.perf_counter() - began
+        side.seconds += side.clock() - began
         side.num_tokens += sum(len(text.ids) for text in texts) - min(counts)
