@@ -19,7 +19,8 @@ class ScriptedBatcher:
     Where a constraint forbids the script's token, it takes an allowed one at random.
     """
 
-    max_tokens, num_steps, num_guessed = 4096, 0, 0
+    max_tokens = 4096
+    num_steps = num_proposed = num_guessed = num_paused = 0
 
     def __init__(self, tokenizer: Tokenizer, script: Callable[[str], str]) -> None:
         self._tokenizer, self._script = tokenizer, script
