@@ -192,9 +192,8 @@ def _open_session(run_url: str, world_size: int) -> str:
     """Wait for the hello file of every other rank, and return the name of the new session."""
     folder = storage.join(run_url, _FOLDER)
     old_hellos = [f"{_FOLDER}/{name}" for name in storage.list_names(folder) if name.startswith("hello-")]
-    Remover(run_url, rf"{_FOLDER}/hello-\d+-\w+\.json").remove_all(
-        old_hellos
-    )  # live ranks write theirs again
+    # Live ranks write theirs again.
+    Remover(run_url, rf"{_FOLDER}/hello-\d+-\w+\.json").remove_all(old_hellos)
     deadline = time.monotonic() + START_SECONDS
     while True:
         hellos = [name.split("-") for name in storage.list_names(folder) if name.startswith("hello-")]

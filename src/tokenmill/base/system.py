@@ -129,7 +129,7 @@ def start_time(pid: int) -> str:
 
 
 def is_main_thread() -> bool:
-    """Return whether this is the main thread, which alone may set signal handlers."""
+    """Return whether this is the main thread, which alone may set signal handlers and replace streams."""
     return threading.current_thread() is threading.main_thread()
 
 

@@ -122,9 +122,8 @@ class SourceReader:
         with contextlib.suppress(TokenmillError, LookupError, TypeError, ValueError):
             entry: dict[str, Any] = storage.read_json(storage.join(self._folder, STAMPS_NAME))[url]
             relocated_path = os.path.normpath(os.path.join(self._folder, entry["relative"]))
-            if not os.path.exists(path) and os.path.exists(
-                relocated_path
-            ):  # run and model have moved together
+            # The run and the model may have moved together.
+            if not os.path.exists(path) and os.path.exists(relocated_path):
                 path = relocated_path
             if entry["sha256"] == self.digests[url]:
                 return path, entry["stamp"]

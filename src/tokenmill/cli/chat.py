@@ -135,7 +135,10 @@ def _take_turn(session: "ChatSession", read: Callable[[], str]) -> None:
 
 
 def _answer_lines(session: "ChatSession") -> None:
-    """Answer each line of stdin as a message. Only ``/reset`` and ``/exit`` are treated as commands."""
+    """Answer each line of stdin as a message.
+
+    Piped lines are data, so only ``/reset`` and ``/exit`` are treated as commands.
+    """
     print_note(f"{session.model.name}: each line is a message; /reset starts over, /exit quits")
     for line in itertools.takewhile(lambda line: line != "/exit", map(str.strip, sys.stdin)):
         if line == "/reset":

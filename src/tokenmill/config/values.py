@@ -609,9 +609,8 @@ def near_module(name: str) -> str:
 def _path_hint(module: str) -> str:
     """Return a hint that says how to put a module on ``PYTHONPATH``."""
     file = f"{module.replace('.', '/')}.py"
-    existing_entries = (
-        ":$PYTHONPATH" if variable("PYTHONPATH") else ""
-    )  # an empty entry means the working folder
+    # An empty entry means the working folder.
+    existing_entries = ":$PYTHONPATH" if variable("PYTHONPATH") else ""
     return f"export PYTHONPATH=FOLDER{existing_entries}, where FOLDER holds {file}"
 
 

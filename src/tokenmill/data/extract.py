@@ -110,9 +110,8 @@ class Extract(Filter, takes_batches=True):
         self._budget = budget
         # With batches, ``process`` would stop the child process after each one. Only ``fast`` needs no child.
         self.takes_batches &= config.extractor == "fast"
-        self._worker = Worker(
-            config.extractor, enabled_options, budget
-        )  # the process starts with the first page
+        # The process starts with the first page.
+        self._worker = Worker(config.extractor, enabled_options, budget)
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Keep or drop each document, then stop the extraction process."""

@@ -77,9 +77,8 @@ EQUIVALENTS = {
         value=r"99|[1-9]\d\d+|-1|all", note="If a GPU is used, all layers are on it."
     ),
     (_GENERATING_COMMANDS, "-ngl --n-gpu-layers --gpu-layers"): Equivalent("--device cpu", "0"),
-    (_GENERATING_COMMANDS, "-c"): Equivalent(
-        "--context {}", r"(0|512|\d{4,})"
-    ),  # a small number may be sbatch's CPUs
+    # A small number may be sbatch's CPUs.
+    (_GENERATING_COMMANDS, "-c"): Equivalent("--context {}", r"(0|512|\d{4,})"),
     (_GENERATING_COMMANDS, "--load-in-4bit"): Equivalent("--quantization nf4"),
     (_GENERATING_COMMANDS, "--load-in-8bit"): Equivalent("--quantization int8"),
     ("chat serve", "--jinja"): Equivalent(note="Chats always use the model's own template."),

@@ -432,9 +432,8 @@ def _next_batch(text: Bytes, run: ScanState) -> tuple[bool, int]:
             key = (key ^ np.uint64(byte)) * _KEY_FACTOR
             pos += 1
         chunk_hash = np.int64(running_hash)
-        ended = pos == start or (
-            chunk_hash == _END_HASH and pos - start == 4
-        )  # a literal </s> also ends the text
+        # A literal </s> also ends the text.
+        ended = pos == start or (chunk_hash == _END_HASH and pos - start == 4)
         if not ended:
             keys[num_chunks] = key ^ (key >> _HALF_KEY_BITS)
             hashes[num_chunks] = chunk_hash

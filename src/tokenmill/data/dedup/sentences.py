@@ -170,9 +170,8 @@ def _spans(documents: Iterable[Document], span_sentences: int, made: int, guard:
         keys.append(document.key)
         counts.append(len(hashes[-1]))
     span_counts = np.array(counts)
-    first_rows = np.repeat(
-        np.cumsum(span_counts) - span_counts, span_counts
-    )  # for each span, the first row of its document
+    # For each span, the first row of its document.
+    first_rows = np.repeat(np.cumsum(span_counts) - span_counts, span_counts)
     rows = np.empty((len(first_rows), 3), np.uint64)
     rows[:, 0] = np.concatenate(hashes)
     rows[:, 1] = np.repeat(np.array(keys, np.uint64), span_counts)

@@ -223,7 +223,10 @@ def _read_keys(table: TableFile, spans: Iterable[tuple[int, int]]) -> Iterator[R
 
 
 def rows_of_shard(kind: str, columns: int, tables: Iterable[Piece], task: Task) -> Rows:
-    """Read the rows whose first column is in the shard's part of the 64-bit hash range."""
+    """Read the rows whose first column is in the shard's part of the 64-bit hash range.
+
+    Only one file is open at a time.
+    """
     low = (task.shard.index << 64) // task.num_shards
     high = ((task.shard.index + 1) << 64) // task.num_shards
     parts = [np.empty((0, columns), np.uint64)]

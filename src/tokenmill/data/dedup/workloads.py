@@ -77,8 +77,8 @@ CLUSTERS_DIVISION = Division(
     max_shards=64,  # in each stage, every shard reads from a file of every other
     seconds_per_gb=12.0,
     memory_per_byte=80 / SIGNATURE_BYTES,
-    disk_per_byte=130
-    / SIGNATURE_BYTES,  # 130 bytes if nine documents in ten are duplicates, 50 for a quarter
+    # 130 bytes if nine documents in ten are duplicates, 50 for a quarter.
+    disk_per_byte=130 / SIGNATURE_BYTES,
 )
 
 # CPU seconds per GB, memory per byte, bytes written per byte

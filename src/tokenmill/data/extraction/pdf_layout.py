@@ -69,9 +69,8 @@ def text_of(pages: Sequence[Page]) -> str:
     spacing = max(
         (step for step in step_counts if 0.9 <= step <= 3), key=step_counts.__getitem__, default=1.2
     )
-    is_all_monospaced = all(
-        line.is_code for line in lines
-    )  # if everything is monospaced, the font does not mean code
+    # If everything is monospaced, the font does not mean code.
+    is_all_monospaced = all(line.is_code for line in lines)
     texts = [line.text for line in lines] if is_all_monospaced else list(_indented(lines))
     parts = [texts[0]]
     for index, (first, second) in enumerate(pairwise(lines)):

@@ -123,9 +123,8 @@ class C4Quality(Filter, takes_batches=True):
         """Return whether ``text`` has at least ``min_sentences`` sentences. Counting stops once it does."""
         num_missing = self._config.min_sentences
         lexicon = lexicon_of(document, self._config.language)
-        if (
-            lexicon.segment is None and text.count("\n") >= num_missing
-        ):  # every line has at least one sentence
+        # Every line has at least one sentence.
+        if lexicon.segment is None and text.count("\n") >= num_missing:
             return True
         start = 0
         while num_missing > 0 and start < len(text):

@@ -79,10 +79,10 @@ class _OnProse(Filter):
 
 
 class _OnBody(_OnProse):
-    """Judges a rejected document again by its paragraphs alone, without headings and lists.
+    """Judges a rejected document again by its paragraphs alone, since headings and lists are not boilerplate.
 
-    A forum thread, or a document with code, tables or formulas, gets no second check. Headings and lists are
-    not boilerplate. This keeps everything that the filter keeps, and only rejected documents cost extra time.
+    This keeps everything that the filter keeps, and only rejected documents cost extra time. A forum thread,
+    or a document with code, tables or formulas, gets no second chance.
     """
 
     def judge(self, document: Document) -> str | None:

@@ -177,7 +177,7 @@ _MAX_NARROW_RANGE = 50
 Most articles have fewer pages, while the two halves of only one local number in 200 are this close.
 """
 _MIN_DIGITS_WITH_AREA_CODE = 10
-"""A number that lacks its trunk prefix needs at least this many digits.
+"""Minimum digits of a number without its trunk prefix that is recognized by how its digits are grouped.
 
 Nearly any shorter number exists in one of a language's regions.
 """
@@ -420,9 +420,8 @@ class PhoneFinder:
             return has_area_code
         if re.search(r" \d ", value) and not value.startswith("00"):  # a day, or an issue
             return False
-        is_usual = (
-            breaks <= usual_breaks or has_area_code or value[0] == "0"
-        )  # no quantity begins with a zero
+        # No quantity begins with a zero.
+        is_usual = breaks <= usual_breaks or has_area_code or value[0] == "0"
         # People also dictate in pairs and triples, whereas years, volumes and pages differ in length.
         return is_usual or bool(cue and re.fullmatch(r"\d{2,4}([ -])\d{2,3}(?:\1\d{2,3})+", value))
 

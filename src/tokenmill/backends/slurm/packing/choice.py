@@ -160,9 +160,8 @@ def find_rules(site: Site, cluster: ClusterFacts, resources: Resources) -> Packi
         rules,
         node=node,
         max_nodes=_round_down(min(num_nodes, _count_allowed_nodes(pool_tres, user_limits.tres_per_user))),
-        max_nodes_per_job=1
-        if site_flags.get("gpus")
-        else _round_down(nodes_per_job),  # --gpus is a job's total
+        # --gpus is a job's total.
+        max_nodes_per_job=1 if site_flags.get("gpus") else _round_down(nodes_per_job),
     )
 
 

@@ -25,7 +25,7 @@ def pool_options(packing: Packing, *, is_array: bool) -> list[str]:
 
 
 def pool_step(srun: Sequence[str]) -> list[str]:
-    """Adapt a gang job's ``srun`` command to start pools, which survive each other's failures."""
+    """Adapt a gang job's ``srun`` command to start pools, which survive a failed pool or node."""
     # Without a CPU count, a step gets all CPUs of its job. With a count, it may instead get both hardware
     # threads of half the cores.
     words = ["env", "-u", "SLURM_CPUS_PER_TASK", "-u", "SRUN_CPUS_PER_TASK", "-u", "SLURM_TRES_PER_TASK"]

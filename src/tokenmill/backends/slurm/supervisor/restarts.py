@@ -245,9 +245,8 @@ class _Supervisor:
             return worker.EXIT_DONE
         # The step has not succeeded. Collect the evidence about its end.
         remaining_nodes = self._allocation.nodes()
-        if (
-            not remaining_nodes or self._watch.is_superseded
-        ):  # the job is over, which is no failure of the attempt
+        if not remaining_nodes or self._watch.is_superseded:
+            # The job is over, which does not count as a failure of the attempt.
             return worker.EXIT_STOPPED
         log = read_log(self._output, log_start)
         first_nodes, first_exit = find_first_exits(log)

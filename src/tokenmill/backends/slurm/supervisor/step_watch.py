@@ -155,7 +155,10 @@ class StepWatch:
         self.send_alerts(wait=True)
 
     def send_alerts(self, *, wait: bool = False) -> None:
-        """Send new alerts in the background if the run has no driver to do so."""
+        """Send new alerts in the background if the run has no driver to do so.
+
+        Only targets that this node can reach get them.
+        """
         run_url = self._folder.run_url
         with contextlib.suppress(OSError, TokenmillError, subprocess.TimeoutExpired):
             num_events = len(storage.list_names(storage.join(run_url, "events")))

@@ -179,9 +179,8 @@ def _record_features(
     style.
     """
     # Sum over each set of sibling records, and number the records within their set.
-    set_totals = np.zeros(
-        (len(groups) + 1, _NUM_RECORDS + 1), np.float32
-    )  # the last row is for other elements
+    # The last row is for other elements.
+    set_totals = np.zeros((len(groups) + 1, _NUM_RECORDS + 1), np.float32)
     set_of_element = np.full(len(sums), len(groups), np.int32)
     position_in_set = np.zeros(len(sums), np.float32)
     for index, element in enumerate(groups):

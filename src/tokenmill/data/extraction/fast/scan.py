@@ -345,9 +345,8 @@ def _set_mode(data: Data, place: int, size: int, tree: PageTree) -> None:
     if groups & _LINE_NUMBER and tag != _CODE and (tag == _A or kind & _CELL or state[PRE]):
         # Skip only a number or an anchor sign, since the class may also be on code or on a heading's text.
         first_byte = first_visible(data, place, size)
-        if ord("0") <= first_byte <= ord("9") or (
-            tag == _A and first_byte in (0xC2, ord("#"), ord("&"))
-        ):  # C2: ¶
+        # 0xC2 is the first byte of ¶.
+        if ord("0") <= first_byte <= ord("9") or (tag == _A and first_byte in (0xC2, ord("#"), ord("&"))):
             state[SKIPPED] = state[TOP]
     is_listing = tag == _CODE and state[TEXT_BYTES] == block_start and has_indented_lines(data, place, size)
     if not state[PRE] and (tag == _PRE_TAG or is_listing or (kind & _CELL and groups & _CODE_LINE)):
