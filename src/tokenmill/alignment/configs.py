@@ -188,7 +188,7 @@ class TuningConfig(ModelOptions, LoopOptions):
     linear, cosine and wsd decay to ``min_ratio``.
     """
     min_ratio: float = added(0.1)
-    """Final learning rate as a fraction of the peak, for the cosine, linear and wsd schedules."""
+    """Final learning rate as a fraction of the peak, for cosine, linear and wsd."""
     decay_fraction: float = added(0.2)
     """Fraction of the steps, at the end of training, over which the wsd schedule decays."""
     decay_shape: Literal["linear", "sqrt", "cosine"] = added("sqrt")
@@ -587,9 +587,8 @@ class OfflineConfig(TuningConfig):
                 * batch_factor
                 * (10 if self.lora else 1)
             )
-            learning_rate = float(
-                f"{exact:.2g}"
-            )  # rounded, so that the printed value reproduces the training run
+            # Rounded, so that the printed value reproduces the training run.
+            learning_rate = float(f"{exact:.2g}")
         return replace(self, batch_size=batch_size, num_epochs=num_epochs, learning_rate=learning_rate)
 
     def for_smoke_test(self, request: EstimateRequest) -> Self:

@@ -127,9 +127,8 @@ class Session:
         sha256 = source.state.extra.get("tokenizer_sha256", self.tokenizer.sha256)
         vocab_size = source.state.model["vocab_size"]
         has_same_tokenizer = sha256 == self.tokenizer.sha256
-        if (
-            name == "teacher" and not has_same_tokenizer
-        ):  # a teacher reads only ids, so the same vocabulary is enough
+        # A teacher reads only ids, so the same vocabulary is enough.
+        if name == "teacher" and not has_same_tokenizer:
             has_same_tokenizer = (
                 source.state.extra.get("vocabulary_sha256") == self.tokenizer.vocabulary_sha256
             )

@@ -107,9 +107,8 @@ def show_scores(
     results = read_ranked_results(folders)
     files = {file["name"].rpartition("/")[2]: ranking_folder.at(file["path"]) for file in manifest["outputs"]}
     comparison = read_comparison(files[COMPARISON_FILE]) if COMPARISON_FILE in files else Comparison()
-    page_url = storage.join(
-        run_dir, "scores.html"
-    )  # a stable name: the job's file is named after its attempt
+    # The copy has a stable name, whereas the job's file is named after its attempt.
+    page_url = storage.join(run_dir, "scores.html")
     storage.write_atomic(storage.absolute(page_url), storage.read_bytes(files["index.html"]))
     warnings = [f"{name}: {origin.warning}" for name, origin in origins.items() if origin.warning]
     warnings += [*of_rows, *scorecard.warnings_of(results, "command")]

@@ -80,7 +80,7 @@ class HeldoutAmount(NamedTuple):
     share: float
     minimum: int = 0
     num_rows: int = 0
-    """If not 0, hold out this many single rows with different question texts instead of groups."""
+    """If not 0, hold out this many single rows instead of groups. Their copies can stay in training."""
 
     def count(self, ranks: Array) -> int:
         """Return the number of groups to hold out, given their 64-bit hashes (``RowQuestion.rank``).

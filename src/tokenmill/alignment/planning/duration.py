@@ -79,9 +79,8 @@ def estimate_duration(
         num_steps = chosen.steps_for(num_rows)
         num_tokens = num_steps * chosen.batch_size * row_tokens
         num_epochs = num_steps * chosen.batch_size / num_rows
-        flops_share = (
-            1 - _PASS_SHARE if config.lora else 1.0
-        )  # LoRA skips the gradients of the frozen weights
+        # LoRA skips the gradients of the frozen weights.
+        flops_share = 1 - _PASS_SHARE if config.lora else 1.0
         num_passes = math.ceil(num_steps / chosen.find_heldout_interval(num_steps)) + _NUM_VERDICT_PASSES
         num_scored = num_passes * min(config.heldout_examples, num_heldout)
     per_token = model.flops_per_token(min(setup.text_tokens, round(row_tokens)), is_causal=True)

@@ -37,7 +37,7 @@ class ScoredSampling(SamplingOptions):
     """Options of a job that samples answers and scores them."""
 
     rewards: tuple[Reward, ...] = (ModelReward(),)
-    """The reward terms with which the answers are scored."""
+    """The reward terms, whose weighted sum is an answer's reward."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

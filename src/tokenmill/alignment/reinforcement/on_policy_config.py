@@ -136,7 +136,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     max_sampling_rounds: int = added(8)
     """Maximum batches that dynamic sampling draws for one step. The step then uses the prompts it has."""
     mask_truncated_completions: bool = added(False)
-    """Exclude answers that were cut off from the loss. Their rewards still affect other advantages."""
+    """Exclude truncated answers from the loss. Their rewards still affect the other answers' advantages."""
     drop_last_batch: bool = fixed(added(False))
     """Skip the prompts at the end of each epoch that do not fill a step, as TRL does.
 

@@ -11,7 +11,10 @@ from tokenmill.alignment.examples import Example
 __all__: list[str] = []
 
 PADDING_PENALTY = 10.0
-"""For an id that the teacher lacks, its log-probability is taken as the student's minus this many nats."""
+"""For an id that the teacher lacks, its log-probability is taken as the student's minus this many nats.
+
+The teacher would never sample such an id.
+"""
 
 
 def score_by_teacher(

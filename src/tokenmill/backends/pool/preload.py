@@ -89,7 +89,8 @@ def exit_task(job: Job, code: int) -> NoReturn:
     because a fork must first copy their pages. Custom code and jobs that run models get a full exit, since
     they may rely on it, for example to flush a file that was never closed.
     """
-    uses_torch = "torch" in sys.modules and "torch" not in _inherited_modules  # e.g. imported by spaCy
+    # An inherited torch does not count, because spaCy imports it even if the job does not use it.
+    uses_torch = "torch" in sys.modules and "torch" not in _inherited_modules
     is_data_job = choose_family(job, has_gpus=False) == "data" and not uses_torch
     may_skip_teardown = (is_data_job or _is_small(job)) and not _name_custom_packages(job)
     if not may_skip_teardown or not has_internal("atexit._run_exitfuncs"):

@@ -147,7 +147,7 @@ class Site:
     max_jobs: int = added(0)
     """Number of jobs that a user may run at once. With 0, SLURM is queried."""
     max_queued_jobs: int = added(0)
-    """Number of running or pending jobs allowed per user, with array tasks. With 0, SLURM is queried."""
+    """Maximum running or pending jobs of a user on a cluster, including array tasks. 0 queries SLURM."""
     max_time_seconds: int = added(0)
     """The longest time limit that a job may have, in seconds. With 0, SLURM is queried."""
     max_time_by_nodes: tuple[TimeTier, ...] = added(())

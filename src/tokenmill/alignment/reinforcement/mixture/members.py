@@ -34,7 +34,7 @@ class MixtureMember(abc.ABC):
     """An environment of a mixture."""
 
     name: str = ""
-    """The environment's name in metrics and rows. By default it is the name of its code or data set."""
+    """Name in metrics and in the column ``environment``. By default, the name of its code or data set."""
     weight: float = 1.0
     """The environment's share of the rows, relative to the other environments."""
 

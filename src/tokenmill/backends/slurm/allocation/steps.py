@@ -240,9 +240,8 @@ class LaunchSteps:
         failure_class = "timeout" if self._held.is_ending else ""
         if self._has_lost_node():
             failure_class = "node"
-        if (
-            failure_class and self.job.layout == "array"
-        ):  # a pool survives OOM kills, so its log may show earlier ones
+        # A pool survives OOM kills, so its log may show earlier ones.
+        if failure_class and self.job.layout == "array":
             return failure_class
         with contextlib.suppress(OSError):  # the logs of a complete job may already be archived
             if any(map(ran_out_of_memory, self._path.glob("step*.out"))):
