@@ -92,9 +92,8 @@ class DatatroveScript:
             self._add(run, executor)
             return self._start(run, run.stages[num_earlier_stages:], is_local=not is_for_slurm(executor))
         except BaseException:
-            del run.stages[
-                num_earlier_stages:
-            ]  # the script may catch the error and continue with other executors
+            # The script may catch the error and continue with other executors.
+            del run.stages[num_earlier_stages:]
             raise
 
     def _choose_run(self, executor: Any) -> ScriptRun:

@@ -1,4 +1,4 @@
-"""``tokenmill doctor``: check a cluster with a short multi-GPU job, and diagnose what its ranks record.
+"""``tokenmill doctor``: check a cluster with a short distributed job, and diagnose what its ranks record.
 
     gang_size ──► job ──► rank ──► node_checks, kernel_checks, library_checks, link_checks, model_checks
               (config)      │      (timing, pairs; workloads has the models and layouts)

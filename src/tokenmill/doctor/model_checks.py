@@ -189,9 +189,8 @@ def _measure_generation(config: EngineConfig, *, is_gpu: bool) -> CheckResult:
     engine = Engine(_build_untrained_model(is_gpu=is_gpu), config)
     vocab_size = reference.config.vocab_size
     with Batcher(engine, max_rows=len(_PROMPT_LENGTHS)) as batcher:
-        warmup_sequences, _ = _generate(
-            batcher, vocab_size, seed=0
-        )  # not timed: it compiles and captures CUDA graphs
+        # The first call is not timed, because it compiles kernels and captures CUDA graphs.
+        warmup_sequences, _ = _generate(batcher, vocab_size, seed=0)
         timed_sequences, seconds = _generate(batcher, vocab_size, seed=1)
     return {
         "error": _deviation([*warmup_sequences, *timed_sequences], reference),

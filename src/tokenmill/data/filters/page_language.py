@@ -33,9 +33,9 @@ _MIN_PAGE_BYTES = 300
 
 @dataclass(frozen=True, kw_only=True)
 class PageLanguageConfig:
-    """Settings of the language filter for HTML pages.
+    """Settings of the language filter for HTML pages, which the block ``language`` must still follow.
 
-    This filter only saves work. The block ``language`` must still follow it.
+    This filter only saves work.
     """
 
     kind: Literal["page_language"] = "page_language"

@@ -106,9 +106,8 @@ def _has_plain_metadata(columns: Columns, source: ReadContext) -> bool:
             return False
     try:
         if not source.is_writable:
-            orjson.dumps(
-                metadata_columns
-            )  # here the cells are nested at least as deeply as in a document's line
+            # Here the cells are nested at least as deeply as in a document's line.
+            orjson.dumps(metadata_columns)
     except orjson.JSONEncodeError:
         return False
     return True

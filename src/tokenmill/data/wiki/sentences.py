@@ -87,16 +87,14 @@ def _find_next_sentence(marked: str, stop: re.Match[str], end: int) -> int:
     if " " not in gap[0] or is_continuation(following) or following in ",;:":
         return 0
     word_end = marked[max(0, stop.start() - _MIN_LAST_WORD) : stop.start()]
-    if (
-        not word_end or marks.NOTHING in word_end[-1] + gap[0]
-    ):  # removed markup here is a footnote, a sure sign
+    # Removed markup next to the terminal is a footnote, which is a sure sign that the sentence ends.
+    if not word_end or marks.NOTHING in word_end[-1] + gap[0]:
         return gap.end()
     if following == marks.LOST:  # it is unknown whether the lost template starts with a capital
         return 0
     may_be_abbreviation = stop[0] == "." and unicodedata.category(word_end[-1]) in ("Lu", "Ll", "Nd")
-    is_long = (
-        len(word_end) == _MIN_LAST_WORD and word_end.isalnum() and not word_end.istitle()
-    )  # unlike "Prof."
+    # A capitalised word of just the minimum length, such as "Prof.", may still be an abbreviation.
+    is_long = len(word_end) == _MIN_LAST_WORD and word_end.isalnum() and not word_end.istitle()
     return 0 if may_be_abbreviation and not is_long else gap.end()
 
 
