@@ -82,8 +82,7 @@ class GenerativeConfig:
 
         Raises:
             ConfigError: an option is invalid. For example, there are fewer samples than pass@k needs, or
-                several
-                samples with greedy decoding.
+                several samples with greedy decoding.
             ChatError: ``chat_template_kwargs`` has a reserved name.
         """
         template_options(self.chat_template_kwargs)

@@ -104,6 +104,9 @@ def _guard_children(folder: JobFolder, place: TaskPosition) -> contextlib.Abstra
 
 
 def _is_at_fault(folder: JobFolder, place: TaskPosition, shard: int) -> bool:
-    """Return whether this rank failed by itself, rather than because it lost its peers."""
+    """Return whether this rank failed by itself, rather than because it lost its peers.
+
+    If the rank only lost its peers, the driver finds the cause.
+    """
     records = folder.read_rank_attempt(shard, attempt_name(place, "gang"), place.rank)
     return any(record.kind in failures.OWN for record in records)

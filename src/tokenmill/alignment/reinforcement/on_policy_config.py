@@ -39,7 +39,7 @@ class RolloutOptions:
     0: the training ranks sample the answers themselves. With vLLM, 0 means one part.
     """
     max_staleness: int = 1
-    """Number of steps by which the sampling policy may lag. 0: training and sampling take turns."""
+    """Number of steps by which the sampling policy lags. 0: training and sampling take turns."""
     timeout_seconds: float = 3600.0
     """Maximum time that the trainer and the sampling job wait for each other."""
     sampler: Literal["engine", "vllm"] = added("engine")

@@ -128,7 +128,10 @@ def _responses_of_sample(item: HarnessItem, answer: Record, sample_index: int) -
 
 
 def _preference(key: str) -> tuple[int, bool]:
-    """Return the sort key for choosing the primary metric. Lower is preferred."""
+    """Return the sort key for choosing the primary metric.
+
+    A lower key is preferred. Among metrics with equal keys, the task's first metric is chosen.
+    """
     metric, _, filter_name = key.partition(",")
     position = _PREFERRED.index(metric) if metric in _PREFERRED else len(_PREFERRED)
     return position, filter_name != _LENIENT_FILTER

@@ -133,9 +133,8 @@ def _encode_reference(function: Any) -> dict[str, str]:
     """
     home_module = sys.modules.get(getattr(function, "__module__", ""))
     namespaces = [getattr(module, "__dict__", {}) for module in list(sys.modules.values())]
-    file_namespaces = [
-        namespace for namespace in namespaces if "__mtime__" in namespace
-    ]  # modules that lm-eval loaded from a file
+    # lm-eval marks the modules that it has loaded from a task's own file with ``__mtime__``.
+    file_namespaces = [namespace for namespace in namespaces if "__mtime__" in namespace]
     # Find the name under which a module holds the object. A class counts only in the module that defines it.
     for namespace in (
         *file_namespaces,

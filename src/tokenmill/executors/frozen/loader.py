@@ -92,9 +92,8 @@ def unpack(archive: str) -> str:
     # A child process may use the folder from which its parent imports tokenmill.
     parent_folder = str(sys._xoptions.get(PACKAGE_OPTION, ""))
     if os.path.basename(parent_folder) == name and _is_recent(parent_folder):
-        return (
-            parent_folder  # checking thousands of files again would take a quarter of a small child's startup
-        )
+        # Checking thousands of files again would take a quarter of a small child's startup.
+        return parent_folder
     import tempfile
 
     errors = []
@@ -519,9 +518,8 @@ def _start(file: str, package: str, modules: str, places: Mapping[str, str], scr
         sys.path_importer_cache.clear()
     if __name__ != "sitecustomize":
         return
+    # Run the installation's or the user's own sitecustomize, which this file shadows.
     shadowed = PathFinder.find_spec(__name__, [path for path in sys.path if not is_snapshot(path)])
-    if (
-        shadowed and shadowed.loader
-    ):  # run the sitecustomize of the installation or user that this file shadows
+    if shadowed and shadowed.loader:
         sys.modules[__name__] = module_from_spec(shadowed)
         shadowed.loader.exec_module(sys.modules[__name__])

@@ -43,7 +43,10 @@ _IGNORED_CLASS_ATTRIBUTES = frozenset(
     | {"__annotate_func__", "__annotations_cache__", "__signature__", "__pydantic_parent_namespace__"}
     | {"__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"}
 )
-"""Class attributes that the digest ignores, since they are caches or contain memory addresses."""
+"""Class attributes that the digest ignores, since they are caches or contain memory addresses.
+
+Ignoring them loses nothing, because they follow from the class's other attributes.
+"""
 _DEFINITION_TYPES = (type, types.FunctionType)
 _CACHED_FUNCTION = type(functools.cache(len))
 """The type of a function that is wrapped in ``functools.cache`` or ``lru_cache``."""

@@ -31,7 +31,10 @@ __all__ = [
 ]
 
 _NUM_WRITERS = 16
-"""Number of threads that write the ranks' records. The gang waits until all writes are done."""
+"""Number of threads that write the ranks' records.
+
+Each write waits for the file server, and the gang waits until all writes are done.
+"""
 _EVENT_KINDS: Mapping[str, EventKind] = {"hang": "stall", "disk": "low_disk"}
 
 

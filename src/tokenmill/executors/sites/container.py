@@ -50,7 +50,7 @@ _NOT_IN_BIND = re.compile(r'[,:^"\\\n]|\s$')
 _NOT_IN_PYXIS = re.compile(r"[^\w@%+=./-]")
 """Characters that pyxis cannot mount.
 
-It has no escapes, and passes mounts through a shell into enroot's fstab.
+It has no escapes, and passes mounts through a shell into enroot's fstab (NVIDIA/pyxis#133).
 """
 _OWN_PYXIS_FLAGS = {"container-image": "image", "container-mounts": "mounts"}
 _IMAGE_VARIABLES = ("PATH", "HOME")

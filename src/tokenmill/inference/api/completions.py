@@ -83,8 +83,7 @@ class _Prompt:
     echo: str = ""
     """The prompt's text if the response is to echo it, and otherwise empty."""
     num_hidden: int = 0
-    """The number of leading special tokens that the tokenizer added, which are not part of the prompt's text.
-    """
+    """Number of leading special tokens that the tokenizer added. They are not part of the prompt's text."""
 
 
 @dataclass(kw_only=True)
