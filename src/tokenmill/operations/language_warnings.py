@@ -139,9 +139,8 @@ def _describe_missed_language(identification: _Identification, language: str) ->
     """
     num_other = sum(identification.count(f"{kind}/dropped/other_language") for kind in _IDENTIFYING_KINDS)
     recognized_counter = f"language/recognized/{language}"
-    if (
-        not num_other or recognized_counter not in identification.counters
-    ):  # earlier releases lack the counter
+    # Earlier releases lack the counter.
+    if not num_other or recognized_counter not in identification.counters:
         return ""
     if identification.count(f"language/possibly_missed/{language}"):
         cause = f"lid.176 rarely recognizes {language}."

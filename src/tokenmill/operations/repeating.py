@@ -95,9 +95,8 @@ def choose_software(run_url: str) -> RunSoftware:
 
 def list_changed_modules(entries: Sequence[RunSoftware]) -> list[str]:
     """Return the user's modules that were edited, added or removed between recorded installations."""
-    entries_with_modules = [
-        entry for entry in entries if entry.packages
-    ]  # releases before 0.5 recorded no modules
+    # Releases before 0.5 recorded no modules.
+    entries_with_modules = [entry for entry in entries if entry.packages]
     names = {name for entry in entries_with_modules for name in entry.modules}
     return sorted(
         name for name in names if len({entry.modules.get(name) for entry in entries_with_modules}) > 1

@@ -461,7 +461,10 @@ def _print_table(figure: Mapping[str, Any]) -> None:
 
 
 def _print_hits(figure: Mapping[str, Any]) -> None:
-    """Print a table of blocklist hits, with each entry in full at the end of its line."""
+    """Print a table of blocklist hits, with each entry in full at the end of its line.
+
+    Entries are not shortened, since the reason why an entry matched nothing may be at its end.
+    """
     rows = figure["rows"]
     print_heading(figure["title"])
     print(f"  documents  {'list':<10}  entry")

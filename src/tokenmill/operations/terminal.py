@@ -205,12 +205,8 @@ def _choose_shown_jobs(views: Sequence[JobView]) -> tuple[Sequence[JobView], Seq
     """
     if len(views) <= _MAX_ROWS:
         return views, []
-    order_by_state = {
-        "failed": 0,
-        "running": 1,
-        "waiting": 3,
-        "complete": 4,
-    }  # other states are in the middle
+    # Other states are in the middle.
+    order_by_state = {"failed": 0, "running": 1, "waiting": 3, "complete": 4}
     ordered = sorted(views, key=lambda view: order_by_state.get(state_label(view.status), 2))
     return ordered[:_NUM_ROWS_IF_TOO_MANY], ordered[_NUM_ROWS_IF_TOO_MANY:]
 

@@ -170,7 +170,7 @@ class Watcher:
 def _with_budget(views: Sequence[JobView], budget: Mapping[str, Any]) -> list[JobView]:
     """Add the run's time budget to the views of the stages that have not started.
 
-    A stage's whole time is assigned to its last job, and its other jobs get 0.
+    A stage's whole time is assigned to its last job, which ends the stage. Its other jobs get 0.
     """
     planned_seconds: dict[str, float] = {}
     for stage in budget["stages"]:
@@ -361,9 +361,8 @@ def main_counters(counters: Mapping[str, float]) -> dict[str, float]:
     for suffix in _MAIN_COUNTERS:
         matching_names = [name for name in counters if name == suffix or name.endswith(f"/{suffix}")]
         if matching_names and len(chosen) < _MAX_MAIN_COUNTERS:
-            chosen[matching_names[-1]] = counters[
-                matching_names[-1]
-            ]  # if several blocks have this counter, take the last
+            # If several blocks have this counter, take the last one.
+            chosen[matching_names[-1]] = counters[matching_names[-1]]
     return chosen
 
 

@@ -655,7 +655,6 @@ def _as_gang_error(where: str, *also: type[Exception]) -> Iterator[None]:
             where=where,
             got=f"{first_line} {reason}".strip() or type(error).__name__,
             fix="check the other ranks' logs: the first error there is the cause",
-            tag="no_answer"
-            if "Timed out waiting" in first_line
-            else "",  # gloo has no class for its timeouts
+            # Gloo has no exception class for its timeouts.
+            tag="no_answer" if "Timed out waiting" in first_line else "",
         ) from error

@@ -190,9 +190,8 @@ def _with_shots(
     """Add the few-shot rows that a job's prompts need to its input ``shots``, unless already given."""
     job_inputs = draft.inputs_of(job)
     shots_input = job_inputs.get("shots", f"{job_inputs['items']}-shots")
-    if (
-        "shots" in job_inputs and shots_input not in draft.inputs
-    ):  # the few-shot rows are the output of another job
+    # Few-shot rows that are the output of another job are left as they are.
+    if "shots" in job_inputs and shots_input not in draft.inputs:
         return draft
     definitions = _list_input_files(draft, job_inputs.get("tasks", ""))
     shots = _list_input_files(draft, shots_input)

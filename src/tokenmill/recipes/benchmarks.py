@@ -5,7 +5,7 @@
     for each model   our benchmarks ──► evaluate-NAME ──► results-NAME ──────┐
                      lm-eval's tasks ──► lm-eval-NAME-answers ──► lm-eval-NAME ─┴─► leaderboard
 
-``recipes.loading`` runs this pass. Without a suite or tasks the section adds nothing. ``tokenmill evaluate``
+``recipes.stages`` runs this pass. Without a suite or tasks the section adds nothing. ``tokenmill evaluate``
 runs a recipe that has only this section. Models that exist when the recipe is loaded are checked against the
 suite before any job starts.
 
@@ -316,9 +316,8 @@ class Benchmarking:
                 job_chains.append(self._harness_jobs(name, model, requests_folder))
                 detail_jobs[name].append(f"lm-eval-{job_name(name)}")
             new_jobs |= {key: job for chain in job_chains for key, job in chain.items()}
-            result_jobs[name] = [
-                last for *_, last in job_chains
-            ]  # the last job of a chain writes its results
+            # The last job of a chain writes its results.
+            result_jobs[name] = [last for *_, last in job_chains]
         new_jobs[RANKING_JOB] = self._ranking_job(result_jobs, detail_jobs)
         if taken := sorted(new_jobs.keys() & jobs.keys()):
             raise ConfigError(

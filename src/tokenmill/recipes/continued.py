@@ -1,6 +1,6 @@
 """Recipe passes that prepare the inputs and the initial model of a training job.
 
-``recipes.loading`` runs them. They drop the tokenizing of optional text that is not given, turn an incomplete
+``recipes.stages`` runs them. They drop the tokenizing of optional text that is not given, turn an incomplete
 ``model`` into changes to a checkpoint's model, and prepare the evaluation of the weights at step 0.
 """
 

@@ -1,7 +1,7 @@
 """Allow, import and check the custom layer classes that a recipe's models use.
 
 Importing a module runs its code, so a job may import only the modules in its ``allow_modules``. Naming a
-class in a recipe allows that class's module for every job of the recipe. ``recipes.loading`` runs the passes,
+class in a recipe allows that class's module for every job of the recipe. ``recipes.stages`` runs the passes,
 and ``api.estimates`` checks the layers that existing checkpoints need.
 """
 

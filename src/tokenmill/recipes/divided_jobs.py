@@ -1,6 +1,6 @@
 """Copy options among jobs that do one piece of work together, when a user sets them on only one.
 
-``recipes.loading`` runs these passes for two such groups. Publishing is a chain of jobs that ends with an
+``recipes.stages`` runs these passes for two such groups. Publishing is a chain of jobs that ends with an
 upload and a commit. Deduplication with a sparse Bloom filter has a first pass that fills the filter, a merge
 job, and a second pass that filters the documents (see ``data.dedup.bloom``).
 """

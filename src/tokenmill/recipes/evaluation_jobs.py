@@ -1,6 +1,6 @@
 """Complete the jobs that evaluate the models of a recipe input, as in the recipe ``evaluate``.
 
-Such a job is written out in its recipe, and may score many checkpoints. ``recipes.loading`` runs this pass,
+Such a job is written out in its recipe, and may score many checkpoints. ``recipes.stages`` runs this pass,
 which prepares the job as the section ``benchmarks`` prepares its own jobs:
 
     items:        sums.yaml, test.csv ──▶ definitions with their rows, the training's columns, checks

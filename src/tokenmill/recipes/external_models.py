@@ -104,9 +104,8 @@ def import_external_models(draft: RecipeDraft) -> RecipeDraft:
         locations = [storage.absolute(split_options(url)[0]) for url in urls if draft.may_read(url)]
         if not any(is_external(url) or is_adapter(url) for url in locations):
             url_with_option = next((url for url in urls if split_options(url)[1].implementation), "")
-            if (
-                url_with_option and draft.need_inputs
-            ):  # otherwise it may be a name on the Hub that was not looked up
+            # Without `need_inputs`, the URL may be a name on the Hub that was not looked up.
+            if url_with_option and draft.need_inputs:
                 what = (
                     "#implementation applies only to a Hugging Face folder; "
                     "a tokenmill checkpoint keeps the implementation that it was imported with"

@@ -6,8 +6,9 @@
     extra ──> read-extra ──> news-and-extra ──> tokens
 
 ``recipes.loading`` does this right after it reads a recipe file. ``read-extra`` turns the files of a recipe
-input into documents, and ``news-and-extra`` passes on the files of its parents without a copy. So the rest of
-tokenmill needs no special handling of lists. Jobs with equal lists share these jobs, and therefore
+input into documents, and ``news-and-extra`` passes on the files of its parents without a copy. So
+identities, releases, removals and lineage need no rules for lists. Jobs with equal lists share these jobs,
+and therefore see each document at the same position, as deduplication requires.
 """
 
 import functools

@@ -333,9 +333,8 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
         if full_override not in presets:
             notes += describe_side_effects(values, full_override)
         if full_override in presets and isinstance(full_override.value, dict) and not full_override.is_merge:
-            values = preview_overrides(
-                values, [f"{full_override.key}={{}}"]
-            )  # none of the recipe's keys is left
+            # Such a preset leaves none of the recipe's keys in that mapping.
+            values = preview_overrides(values, [f"{full_override.key}={{}}"])
     return notes + describe_unused_values(preview_overrides(values, expanded), expanded)
 
 

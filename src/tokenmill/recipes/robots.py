@@ -1,6 +1,6 @@
 """Expand the input ``robots_txt`` into jobs that index its records, and a block that looks up pages.
 
-``recipes.loading`` runs this pass. If a recipe declares the input and leaves it empty, the pass uses the
+``recipes.stages`` runs this pass. If a recipe declares the input and leaves it empty, the pass uses the
 robots.txt records that belong to the recipe's crawl, if there are any. The value ``none`` turns that off.
 """
 

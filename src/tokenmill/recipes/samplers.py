@@ -1,6 +1,6 @@
 """Add a job of vLLM servers for each reinforcement learning job with ``rollouts.sampler: vllm``.
 
-``recipes.loading`` runs this pass. The servers run as an array job at the same time as the trainer, and
+``recipes.stages`` runs this pass. The servers run as an array job at the same time as the trainer, and
 generate its rollouts.
 """
 

@@ -1,7 +1,7 @@
 """Give a training job the seed of the checkpoint whose data order it continues.
 
 The seed decides the order of the samples. With another seed, the checkpoint's position would point into
-another order, and training would read much of the same text again. ``recipes.loading`` runs this pass, which
+another order, and training would read much of the same text again. ``recipes.stages`` runs this pass, which
 leaves a seed that the user has set unchanged.
 """
 

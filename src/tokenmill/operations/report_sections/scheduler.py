@@ -36,7 +36,7 @@ def scheduler_html(report: Mapping[str, Any]) -> Html:
 
 
 def folded_scheduler_html(report: Mapping[str, Any]) -> Html:
-    """Render the Scheduler section compactly. All but the totals and final failures is collapsed."""
+    """Render the Scheduler section compactly, with only the totals and a failed run's failures open."""
     totals = (tag("span", f"{value} {label}") for value, label in _totals(report))
     folded = collapsed("Goodput, events, timeline and resource usage", _execution(report))
     return join(tag("h2", "Scheduler"), tag("p.facts-line", *totals), _final_failures(report), folded)

@@ -1,6 +1,6 @@
 """Write the sizes and resources that follow from a budget into the jobs of a recipe.
 
-``recipes.loading`` runs this pass. Values from the recipe file and from ``--set`` are kept. Jobs are
+``recipes.stages`` runs this pass. Values from the recipe file and from ``--set`` are kept. Jobs are
 recognized by the roles of their entries, so a copy of ``chat-model`` may rename them, add other jobs, and use
 a custom entry that declares one of these roles.
 """

@@ -278,9 +278,8 @@ def _read_run(text: str, draft: RecipeDraft) -> _EarlierRun:
         # run never writes.
         final_output = resolve_run_folder(url, where)
         if folders[final_output.rpartition(":")[2].partition(".")[0]].manifest() is None:
-            InputFinder(True, draft.place).urls(
-                INPUT, final_output
-            )  # raises an error with the job's progress
+            # This call raises an error with the job's progress.
+            InputFinder(True, draft.place).urls(INPUT, final_output)
     return chosen[0]
 
 

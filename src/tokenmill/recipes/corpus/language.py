@@ -1,6 +1,6 @@
 """Apply a recipe's option ``language`` to language identification, quality rules and word splitting.
 
-``recipes.loading`` runs this pass. Blocks are found by their kinds, so a copy of a recipe may rename its jobs
+``recipes.stages`` runs this pass. Blocks are found by their kinds, so a copy of a recipe may rename its jobs
 and add others. An *identifier* is a block that identifies languages, or its fastText model.
 
 - ``language`` and ``page_language`` keep the given languages, each with the threshold that belongs to the
@@ -215,10 +215,8 @@ def _configure_identifier(draft: RecipeDraft, block: _Block, labels: Mapping[str
     if isinstance(written_thresholds, Mapping) and has_change(
         draft.edition, Change.MEASURED_LANGUAGE_THRESHOLDS
     ):
-        values["thresholds"] = {
-            **thresholds,
-            **written_thresholds,
-        }  # a value for one language leaves the others alone
+        # A value for one language leaves the others alone.
+        values["thresholds"] = {**thresholds, **written_thresholds}
     return values
 
 

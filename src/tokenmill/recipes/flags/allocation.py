@@ -42,9 +42,8 @@ def choose_filling_flags(
             note(f"--{FILL_FLAG} found no GPUs in this allocation; request them with sbatch --gpus-per-node")
     usable_nodes = gpu_nodes if uses_gpus and gpu_nodes else nodes
     gpus_per_node = min(node.gpus for node in usable_nodes)
-    megabytes = (
-        min(node.memory_bytes for node in usable_nodes) // _MEGABYTE
-    )  # 0 if SLURM does not manage memory
+    # The memory is 0 if SLURM does not manage it.
+    megabytes = min(node.memory_bytes for node in usable_nodes) // _MEGABYTE
 
     values = {"nodes": len(usable_nodes), "mem": megabytes}
     if "gpus" in counts or "ntasks" in counts:

@@ -1,6 +1,6 @@
 """Keep the test and validation splits of a dataset folder out of the training data.
 
-``recipes.loading`` runs this pass. A folder that has such splits gets the path option ``#heldout=skip``,
+``recipes.stages`` runs this pass. A folder that has such splits gets the path option ``#heldout=skip``,
 which is part of the identity of the jobs that read it. So all jobs list the same files, and a run of an
 earlier edition keeps the files that it started with.
 """

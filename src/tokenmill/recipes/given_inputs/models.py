@@ -1,6 +1,6 @@
 """Resolve a run folder or ``RUN@STEP`` that is given where a recipe reads a model or a tokenizer.
 
-``recipes.loading`` runs this pass. A run has many outputs, so the job input that reads it decides which
+``recipes.stages`` runs this pass. A run has many outputs, so the job input that reads it decides which
 output is meant. ``inputs.run_results`` chooses the run's result, and ``inputs.checkpoint_names`` its
 checkpoints.
 """

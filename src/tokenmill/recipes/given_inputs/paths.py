@@ -1,6 +1,6 @@
 """Expand the paths that users type: ``~``, ``$VAR``, and the names of datasets on the Hub.
 
-``recipes.loading`` runs the passes. ``api.saved_command`` also expands the overrides that it saves, so that a
+``recipes.stages`` runs the passes. ``api.saved_command`` also expands the overrides that it saves, so that a
 run can be resumed from another shell.
 """
 

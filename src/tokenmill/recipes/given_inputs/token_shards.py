@@ -1,6 +1,6 @@
 """Resolve a run folder that is given where a pretraining job reads token shards.
 
-``recipes.loading`` runs this pass. The run provides its training shards, and also the held-out shards and the
+``recipes.stages`` runs this pass. The run provides its training shards, and also the held-out shards and the
 vocabulary size, unless the user has set those. Documents that are given in place of shards get an error with
 the commands that tokenize them.
 """
