@@ -74,7 +74,7 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
 
 
 def refuse_untrained(run: str, place: str, last_job: str, training: JobFolder) -> None:
-    """Raise InputError if a run's only model is the one that an unfinished training job starts from."""
+    """Raise InputError if a run's last model is only the one that an unfinished training job starts from."""
     if is_untrained(folders_of(run)[last_job]):
         refuse_unfinished_training(run, place)
         raise InputError(

@@ -40,9 +40,8 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
         if job.kind.role == "script":
             script = finder.inspect_script(job)
             digests: Mapping[str, str] = script.digests
-            changed_files = (
-                script.list_changes() if folder.done() else []
-            )  # an unfinished script resumes by itself
+            # An unfinished script resumes by itself.
+            changed_files = script.list_changes() if folder.done() else []
         else:
             digests = _select_code(modules.digests(job, recipe.jobs))
             if not digests:

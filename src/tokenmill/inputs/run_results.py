@@ -74,9 +74,8 @@ def find_weights(run: str, ports: Sequence[str], where: str) -> str:
     last_job = list(ports_by_job)[-1] if ports_by_job else ""
     if last_job and locate_lone_adapter(folders[last_job]):
         ports_by_job[last_job] = "adapter"
-    elif (
-        last_job and ports_by_job[last_job] == "adapter"
-    ):  # the adapter of a reward model, which is no language model
+    elif last_job and ports_by_job[last_job] == "adapter":
+        # This is the adapter of a reward model, which is not a language model.
         return ""
     else:
         ports_by_job = find_model_jobs(folders, ports)

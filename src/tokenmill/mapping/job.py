@@ -34,10 +34,8 @@ SAVE_SECONDS = 30.0  # interval at which the outcomes so far are saved
 KILL_WAIT_SECONDS = 60.0
 """Time to wait for the scheduler's SIGKILL: twice SLURM's default delay after SIGTERM."""
 _MAX_NAMED = 5
-_KILLED_FROM_OUTSIDE = (
-    -signal.SIGKILL,
-    -signal.SIGTERM,
-)  # exit codes of a child that something else has killed
+_KILLED_FROM_OUTSIDE = (-signal.SIGKILL, -signal.SIGTERM)
+"""Exit codes of a child that something else has killed."""
 _idle: dict[int, tuple[str, FunctionProcess]] = {}
 """By thread id: the job URL of the thread's last shard, and the idle child that is kept for the next."""
 

@@ -82,9 +82,8 @@ def make_all() -> None:
 
 def _replace_in_modules() -> None:
     """Replace the placeholders in all module namespaces by their dispatchers."""
-    kernel_namespaces = [
-        pending.py_func.__globals__ for pending in _PENDING
-    ]  # some modules are not in sys.modules
+    # Some modules with kernels are not in sys.modules.
+    kernel_namespaces = [pending.py_func.__globals__ for pending in _PENDING]
     for namespace in [
         *kernel_namespaces,
         *(getattr(module, "__dict__", {}) for module in list(sys.modules.values())),

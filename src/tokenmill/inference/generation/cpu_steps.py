@@ -276,7 +276,7 @@ class ModelSteps:
         names = ("z", "query", "key", "value", "a", "b")
         gate, *heads = (self._project(getattr(module, name), inputs, name) for name in names)
         self._convolve((module.conv_q, module.conv_k, module.conv_v), heads)
-        # An RMS norm gives vectors of length √width. Keys need length 1, and queries length 1 / √width.
+        # An RMS norm gives vectors of length √key_dim. Keys need length 1, and queries length 1 / √key_dim.
         for rows, factor in ((heads[0], 1 / key_dim), (heads[1], key_dim**-0.5)):
             self.blocks.normalise(rows, inputs.new_full((key_dim,), factor), UNIT_EPS / key_dim, rows)
         mixed = self._scan(module, heads, key_dim, torch.zeros_like(module.a_log))

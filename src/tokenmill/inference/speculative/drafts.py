@@ -350,9 +350,8 @@ class ModelDraft:
 
         On a GPU, the probability is reported as 1.
         """
-        num_missing_ids = (
-            self._vocab_size - logits_rv.shape[1]
-        )  # models pad their vocabularies, each to its own size
+        # Models pad their vocabularies, each to its own size.
+        num_missing_ids = self._vocab_size - logits_rv.shape[1]
         if num_missing_ids:
             logits_rv = functional.pad(logits_rv, (0, num_missing_ids), value=float("-inf"))
         if uses_gpu(self.engine):

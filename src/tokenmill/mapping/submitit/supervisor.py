@@ -60,8 +60,7 @@ def _check_awaited(settings: CallSettings, files: JobFiles) -> None:
     reason = next(filter(None, reasons), "")
     if not reason:
         return
-    # Every rank of a gang reaches the same result, so none starts the call, and none needs to wait for rank
-    # 0.
+    # Every rank of a gang reaches the same result, so none starts the call or needs to wait for rank 0.
     paths = AttemptPaths(settings.folder, files.job_id)
     log = paths.stdout if settings.stderr_to_stdout else paths.stderr
     log.write_text(f"the job is cancelled, since its dependency can never be fulfilled: {reason}\n")
