@@ -56,7 +56,7 @@ _SHORT_FOLDER = "/tmp"  # noqa: S108 - a private folder is made in it
 _HEALTH_SECONDS = 10.0
 # The fix names no command, since we do not know which installer manages vLLM's separate environment.
 _VERSION_FIX = (
-    f"install vllm=={CHECKED_VERSION}, the version that tokenmill is tested with, in vLLM's environment"
+    f"install vllm=={CHECKED_VERSION}, the version that tokenmill is checked against, in vLLM's environment"
 )
 
 

@@ -211,7 +211,7 @@ def _refusal(config: TransformerConfig, options: Sequence[str], what: str) -> Fo
         where="format",
         expected=f"the options of one of {', '.join(ARCHITECTURES)}",
         got=", ".join(f"{name} {getattr(config, name)}" for name in options) or "other options",
-        fix="export it with format=folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
+        fix="export it with --format folder, and convert that with llama.cpp's convert_hf_to_gguf.py",
     )
 
 
