@@ -589,6 +589,45 @@ def test_custom_block_can_opt_in_to_editing_every_cell_including_system_messages
 
 
 @dataclass(frozen=True, kw_only=True)
+class ScrubStream:
+    """A user's generator that replaces an address in the text or in a column, and may change the id."""
+
+    column: str = ""
+    id_suffix: str = ""
+
+    def process(self, documents):
+        for document in documents:
+            if self.column:
+                document.metadata[self.column] = EDITS["scrub"](document.metadata[self.column])
+            else:
+                document.text = EDITS["scrub"](document.text)
+            document.id += self.id_suffix
+            yield document
+
+
+@pytest.mark.parametrize("block", [ScrubStream(), ScrubStream(id_suffix="/0"), ScrubStream(column="body")])
+def test_edit_of_a_custom_generator_is_kept_if_it_makes_a_row_equal_an_earlier_row(
+    tmp_path, run_pipeline, block
+):
+    path = save(tmp_path / "a.jsonl", [{"title": "Hi", "body": f"Ask {name}"} for name in ("X", ADDRESS)])
+    rows = map(restore_row, run_pipeline([path], [block], ["title", "body"]))
+    assert list(rows) == [{"title": "Hi", "body": "Ask X"}] * 2
+
+
+def test_custom_generator_does_not_turn_a_page_with_a_title_into_a_row(
+    tmp_path, make_task, whole, port_files
+):
+    page = {"id": "page", "text": "A page", "url": "https://a.test/", "metadata": {"title": "Its title"}}
+    table = save(tmp_path / "a.jsonl", [{"title": "Hi", "body": "Ask us"}])
+    paths = [f"{table}#text=title+body", str(save(tmp_path / "b.jsonl", [page]))]
+    task = make_task("job", source=make_whole_pieces(files_of_paths(paths, "documents")))
+    task.job.config["writer"] = {}
+    run(PipelineConfig(blocks=(ScrubStream(),)), task)
+    _, document = read_documents(whole(*port_files(task, "documents")))
+    assert json.loads(to_line(document)) == page
+
+
+@dataclass(frozen=True, kw_only=True)
 class SplitLines:
     def process(self, documents):
         for document in documents:

@@ -211,39 +211,61 @@ def process_with_unknown_block(
 
     The generator may change, copy or split rows. Raises ConfigError if a change cannot be written back.
     """
-    layouts: dict[tuple[str, ...], RowLayout] = {}  # the latest layout for each choice of text columns
-    text_hashes: set[int] = set()  # of the input rows, to recognize an output whose text is unchanged
-
-    def remember_rows() -> Iterator[Document]:
-        for document in documents:
-            layout = document.row_layout
-            if layout is not None and layout.text_from and writes_cells():
-                layouts[layout.text_from] = layout
-                text_hashes.add(hash(document.text))
-            yield document
-
-    for result in process(remember_rows()):
-        if not layouts:
+    inputs = _BlockInputs()
+    for result in process(inputs.record(documents, writes_cells)):
+        if not inputs.has_rows:
             yield result
             continue
         # Work on a copy, since the generator may reuse the same object for its next result.
-        document = replace(result, row_layout=result.row_layout or _find_layout(result, layouts.values()))
+        document = replace(result, row_layout=result.row_layout or inputs.find_layout(result))
         if has_joined_text(document) and isinstance(document.text, str):
-            _write_change(
-                document, rewrite, block_name, is_text_edited=hash(document.text) not in text_hashes
-            )
+            _write_change(document, rewrite, block_name, is_text_edited=inputs.is_text_edited(document))
         yield document
 
 
-def _find_layout(document: Document, layouts: Iterable[RowLayout]) -> RowLayout | None:
-    """Return the row layout of a new document into whose metadata a block copied a row's text columns.
+class _BlockInputs:
+    """Remembers the documents that a user's generator has read, to relate its results to them."""
 
-    Returns None if the metadata has no column of any of the ``layouts``.
-    """
-    for layout in layouts:
-        if any(key in document.metadata for key in list_cell_keys(layout)):
-            return layout
-    return None
+    def __init__(self) -> None:
+        self._layouts: dict[tuple[str, ...], RowLayout] = {}  # the latest for each choice of text columns
+        self._text_hashes: set[int] = set()
+        self._text_hashes_by_id: dict[str, set[int]] = {}
+        self._other_id_hashes: set[int] = set()  # of the documents whose text was not joined from cells
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether any document so far had a text that was joined from cells."""
+        return bool(self._layouts)
+
+    def record(self, documents: Iterator[Document], writes_cells: Callable[[], bool]) -> Iterator[Document]:
+        """Yield the same documents, and remember each one."""
+        for document in documents:
+            layout = document.row_layout
+            if layout is not None and layout.text_from and writes_cells():
+                self._layouts[layout.text_from] = layout
+                self._text_hashes.add(hash(document.text))
+                self._text_hashes_by_id.setdefault(document.id, set()).add(hash(document.text))
+            else:
+                self._other_id_hashes.add(hash(document.id))
+            yield document
+
+    def find_layout(self, result: Document) -> RowLayout | None:
+        """Return the layout for a new document into whose metadata the block copied a row's text columns."""
+        # A page may have the key ``title`` in its metadata, like the rows of a table in the same input.
+        if hash(result.id) in self._other_id_hashes and result.id not in self._text_hashes_by_id:
+            return None
+        for layout in self._layouts.values():
+            if any(key in result.metadata for key in list_cell_keys(layout)):
+                return layout
+        return None
+
+    def is_text_edited(self, result: Document) -> bool:
+        """Return False if the block has kept a row's text, and has at most edited its cells in the metadata.
+
+        An edited text may equal the text of another row, so a result is compared with the row of its id.
+        """
+        known = self._text_hashes_by_id.get(result.id, self._text_hashes)
+        return hash(result.text) not in known or hash(RowText(result).text) in known
 
 
 def _write_change(
