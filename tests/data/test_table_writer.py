@@ -312,6 +312,18 @@ def test_publish_without_keep_columns_keeps_infinity_as_a_number():
     assert pq.read_table("set/data")["loss"].to_pylist() == [0.5, float("inf")]
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize(("last", "expected"), [(b"2024", ["Boats", "2024"]), (b"Go", [b"Boats", b"Go"])])
+def test_text_in_a_binary_column_is_not_taken_for_hexadecimal_bytes(last, expected):
+    pq.write_table(pa.table({"text": [b"Boats", last], "n": [1, 2]}), "in.parquet")
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"documents": "documents"}}
+    Path("own.yaml").write_text(
+        json.dumps({"name": "own", "inputs": {"documents": None}, "jobs": {"a": job}})
+    )
+    invoke("run own.yaml --data in.parquet --output out.parquet --keep-columns")
+    assert pq.read_table("out.parquet")["text"].to_pylist() == expected
+
+
 @pytest.mark.slow
 def test_publish_with_keep_columns_preserves_hugging_face_dataset_features():
     datasets = pytest.importorskip("datasets")

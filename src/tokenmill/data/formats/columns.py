@@ -422,6 +422,9 @@ def _prepare_for_writing(
     ``columns`` is changed in place, so that bytes and infinite floats can be restored exactly.
     """
     types = _describe_types(batch.schema, source)
+    if source.config.text_key in names and not source.returns_table:
+        text_index = names.index(source.config.text_key)
+        types[text_index] = _choose_text_type(types[text_index], columns[text_index])
     layout = RowLayout(types=tuple(zip(names, types, strict=True)))
     if source.account.has_text_cells():  # earlier releases did not record which columns have NaN
         layout = layout._replace(nan_columns=_list_nan_columns(layout, columns))
@@ -432,6 +435,17 @@ def _prepare_for_writing(
         if not is_text and _may_be_inexact(types[index], columns[index]):
             columns[index] = _keep_column_exact(column, columns[index], source.account.has_text_cells())
     return source
+
+
+def _choose_text_type(declared: str, texts: Sequence[Any]) -> str:
+    """Return the type to record for the text column, which is its declared type unless that is ambiguous.
+
+    A binary column is recorded as strings if it has a text such as ``2024``, since the writer of a table
+    would take that text for hexadecimal bytes.
+    """
+    if "binary" in declared and any(isinstance(text, str) and HEXADECIMAL.fullmatch(text) for text in texts):
+        return '"string"'
+    return declared
 
 
 def _read_long_texts(column: Any, source: ReadContext) -> list[bytes]:
