@@ -97,6 +97,7 @@ jobs:
   items:
     extends: web.items
     when: inputs.evaluation_sets
+    config: {split_by_script: true}  # unlike `web`, this recipe keeps every language
   decontaminate:
     extends: web.decontaminate
     when: inputs.evaluation_sets

@@ -29,7 +29,7 @@ from tokenmill.data.decontaminate_jobs import (
     run_index,
 )
 from tokenmill.data.document import Document
-from tokenmill.data.readers import read_documents
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.words import normalise
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -306,3 +306,21 @@ def test_parquet_and_jsonl_evaluation_sets_give_identical_ngram_indexes(
     run_index(NgramIndexConfig(), task)
     [index] = port_files(task, "index")
     assert index.read_bytes() == make_index().read_bytes()
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("columns", [("question",), ("question", "answer")])
+def test_item_in_a_script_without_spaces_is_found_in_rows_with_one_or_several_text_columns(
+    columns: tuple[str, ...], make_index: MakeIndex, whole: Whole, tmp_path: Path
+) -> None:
+    pytest.importorskip("rjieba")
+    question = "长江和黄河是中国最长的两条河流，请问其中哪一条流经的省份更多，并且最后注入东海？"
+    other = "食堂每周五供应热汤，而且比平时提前一个小时关门，请各位同事合理安排用餐时间。"
+    rows = [{"question": text, "answer": "长江", "language": "zh"} for text in (question, other)]
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    reader = ReaderConfig(text_key=columns[0], more_text_keys=columns[1:])
+
+    index = make_index([*ITEMS, {"question": question}], NgramIndexConfig(split_by_script=True))
+    block = Decontaminate(DecontaminateConfig(index_path=str(index)))
+    kept = block.run(read_documents(whole(tmp_path / "rows.jsonl"), reader))
+    assert [document.text.split()[0] for document in kept] == [other]

@@ -76,8 +76,10 @@ def test_optional_jobs_of_documents_recipe_match_those_of_web_recipe():
     ours = load_documents(ALL_STEPS)
     web = {job.name: job for job in recipes.load_recipe("web", need_inputs=False).jobs}
     web["pii"] = web["clean"]
+    own_options = {"items": {"split_by_script": True}}
     for name in ("pii", "items", "decontaminate", "tokenizer", "tokens"):
-        assert (ours[name].entry, ours[name].config) == (web[name].entry, web[name].config)
+        expected = {**web[name].config, **own_options.get(name, {})}
+        assert (ours[name].entry, ours[name].config) == (web[name].entry, expected)
 
 
 def test_output_format_flag_applies_to_last_job_that_writes_documents():

@@ -241,7 +241,8 @@ class Decontaminate(Filter, takes_batches=True):
         row = read_cells(document)
         if row is None:
             return self.judge(document)
-        spans = self._search(Document(document.id, row.full_text), document)
+        # The metadata names the language, which selects the word splitter.
+        spans = self._search(Document(document.id, row.full_text, metadata=document.metadata), document)
         if not spans:
             return None
         if self._config.action == "drop":

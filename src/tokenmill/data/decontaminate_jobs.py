@@ -9,6 +9,7 @@ are not indexed.
 """
 
 import fnmatch
+import functools
 import itertools
 import operator
 import re
@@ -28,9 +29,9 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import is_table, read_records
 from tokenmill.data.words import Hashes, words_of
 from tokenmill.data.words.chunks import ngram_hashes
-from tokenmill.data.words.languages import check_code
+from tokenmill.data.words.languages import check_code, list_unspaced_languages, segmentation_of, segmenter
 from tokenmill.data.writers import WriterConfig
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.listing.file_columns import load_columns, without_text
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -90,6 +91,11 @@ class NgramIndexConfig:
 
     This matters for scripts that are written without spaces.
     """
+    split_by_script: bool = added(False)
+    """Also split each item with the word splitters of its scripts, such as Chinese, Japanese or Thai.
+
+    This is for a corpus whose languages are not known in advance.
+    """
     encoding: str = added("")
     """Encoding of evaluation sets that are not Unicode, such as ``cp1252``."""
     sheet: str = added("")
@@ -134,8 +140,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
     hashes: list[Hashes] = [np.empty(0, np.uint64)]
     num_short: dict[str, int] = {}  # evaluation set -> number of items without any n-gram
     for item, texts, item_language in _items(config, task):
-        languages = {item_language, *config.document_languages}
-        per_text = [_ngrams(text, config.ngram_words, language) for text in texts for language in languages]
+        per_text = [ngrams for text in texts for ngrams in _hash_in_languages(text, {item_language}, config)]
         items.append(item)
         hashes.append(np.unique(np.concatenate([np.empty(0, np.uint64), *per_text])))
         num_short.setdefault(item.task, 0)
@@ -198,11 +203,32 @@ def _allowed_ngrams(config: NgramIndexConfig, task: Task) -> Hashes:
     """Return the distinct n-gram hashes of the allowlist, for every configured language."""
     hashes = [np.empty(0, np.uint64)]
     if config.allowed:
+        languages = {eval_set.language for eval_set in config.tasks}
         for piece in pieces_of(task, config.allowed):
             for text in text_lines(piece.url):
-                languages = {eval_set.language for eval_set in config.tasks} | set(config.document_languages)
-                hashes += [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
+                hashes += _hash_in_languages(text, languages, config)
     return np.unique(np.concatenate(hashes))
+
+
+def _hash_in_languages(text: str, own_languages: set[str], config: NgramIndexConfig) -> list[Hashes]:
+    """Return a text's n-grams for each of its own languages, and for each language of the documents."""
+    languages = own_languages | set(config.document_languages)
+    if config.split_by_script:
+        languages.update(filter(_has_splitter, list_unspaced_languages(text)))
+    return [_ngrams(text, config.ngram_words, language) for language in sorted(languages)]
+
+
+@functools.cache
+def _has_splitter(language: str) -> bool:
+    """Return whether a language's word splitter is installed.
+
+    A missing splitter hides no match, since the filter job stops at a document that needs it.
+    """
+    try:
+        segmenter(segmentation_of(language))
+    except MissingExtraError:
+        return False
+    return True
 
 
 def _ngrams(text: str, ngram_words: int, language: str) -> Hashes:

@@ -64,6 +64,15 @@ LONGER_CODES: dict[str, str] = {
     "mya": "my",
 }
 """Maps the three-letter codes of the languages in ``SEGMENTATION`` to their two-letter codes."""
+_SCRIPT_PATTERNS = {
+    "zh": "[\u3400-\u9fff]",
+    "ja": "[\u3041-\u30ff\u3400-\u9fff]",
+    "th": "[\u0e00-\u0e7f]",
+    "lo": "[\u0e80-\u0eff]",
+    "my": "[\u1000-\u109f]",
+    "km": "[\u1780-\u17ff]",
+}
+"""The usual letters of each language that is written without spaces."""
 _TWO_LETTERS = """
 aa ab ae af ak am an ar as av ay az ba be bg bh bi bm bn bo br bs ca ce ch co cr cs cu cv cy da de dv dz ee
 el en eo es et eu fa ff fi fj fo fr fy ga gd gl gn gu gv ha he hi ho hr ht hu hy hz ia id ie ig ii ik io is
@@ -118,6 +127,17 @@ def segmentation_of(language: str) -> str:
         return language
     code = re.split("[-_]", language.lower(), maxsplit=1)[0]
     return SEGMENTATION.get(LONGER_CODES.get(code, code), UNICODE)
+
+
+def list_unspaced_languages(text: str) -> list[str]:
+    """Return the languages without spaces between words whose letters occur in a text.
+
+    >>> list_unspaced_languages("Say 你好"), list_unspaced_languages("Grüß Gott")
+    (['zh', 'ja'], [])
+    """
+    if text.isascii():
+        return []
+    return [language for language, pattern in _SCRIPT_PATTERNS.items() if re.search(pattern, text)]
 
 
 def unicode_words() -> Segmenter:
