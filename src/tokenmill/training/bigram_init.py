@@ -2,9 +2,9 @@
 
     token windows ──count pairs, smooth──► p(y | x) ──Adam on soft labels──► embedding, output layer
 
-With ``init: zero_outputs`` the transformer blocks add nothing at first, so the model is softmax(W
-norm(E[x])). Fitting one row of bigram counts teaches it as much as all occurrences of that token would, at
-the cost of one. That pays off in training runs that are too short to read all their text.
+With ``init: zero_outputs`` the transformer blocks add nothing at first, so the model is
+softmax(W norm(E[x])). Fitting one row of bigram counts teaches it as much as all occurrences of that token
+would, at the cost of one. That pays off in training runs that are too short to read all their text.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -93,7 +93,7 @@ class LoopOptions(ComputeOptions):
     slow_step_seconds: float = execution(120.0)
     """A step shorter than this many seconds never counts as hung."""
     straggler_seconds: float = execution(added(300.0))
-    """Seconds for which a rank must slow training by a fifth before its node is reported for replacement.
+    """Seconds for which a rank must cost a fifth of the speed before its node is reported for replacement.
 
     The first alert comes sooner. 0 disables the timing of ranks.
     """

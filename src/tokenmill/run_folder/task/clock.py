@@ -10,7 +10,10 @@ from collections.abc import Callable
 __all__: list[str] = []
 
 _MAX_STEP_SECONDS = 5.0
-"""The most seconds counted between two readings. A longer gap means that the process was suspended."""
+"""The most seconds counted between two readings.
+
+A longer gap means that this process was suspended, and presumably the ranks that it waits for were too.
+"""
 
 
 class AwakeClock:

@@ -33,9 +33,8 @@ class AddedTokens:
         self._tokens = tokens
         self._tokenizer_json = tokenizer_json
         ordinary_texts = [token.content for token in tokens.values() if not token.special]
-        self._ordinary_pattern = _join_choices(ordinary_texts).replace(
-            "\u2581", "[ \u2581]"
-        )  # U+2581 represents a space
+        # U+2581 represents a space, so the pattern accepts either character.
+        self._ordinary_pattern = _join_choices(ordinary_texts).replace("\u2581", "[ \u2581]")
         self.num_words = sum(not content.startswith(("<", "[")) for content in ordinary_texts)
 
     def occur_in(self, *texts: str) -> bool:

@@ -171,7 +171,10 @@ class GgufExport:
         return build_card(summary, f"```sh\n{commands}\n```{prompt_paragraph}", metadata, self._tuning)
 
     def _choose_title(self) -> str:
-        """Return the model's title: the file name if the user chose one, or else the base model's name."""
+        """Return the model's title: the file name without its extension, if the user chose one.
+
+        Otherwise it is the base model's name and the method of the last fine-tuning, if they are known.
+        """
         stem = self.name.removesuffix(".gguf")
         base = PurePath(self._tuning.base_name).name
         if stem != "model" or not base:

@@ -152,7 +152,7 @@ def tensors_to_write(held: Sequence[LocalTensor]) -> list[LocalTensor]:
 def boxes_of(held: Iterable[LocalTensor], *, copy: bool) -> dict[str, Box]:
     """Return a rank's tensors by name, each with its position in the global tensor.
 
-    With ``copy``, the values are copied to host memory.
+    With ``copy``, the values are copied to host memory, so that training can continue during the save.
     """
     return {
         item.name: Box(
@@ -280,7 +280,7 @@ def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_st
 
     Only steps before the newest complete checkpoint are removed. Keeps the newest ``keep`` checkpoints, all
     at multiples of ``keep_every_steps``, and the newest at a multiple of ``roll_back_every_steps``. An
-    interval of 0 keeps nothing. Checkpoints with a hold (see ``run_folder.holds``) are kept too.
+    interval of 0 disables its rule. Checkpoints with a hold (see ``run_folder.holds``) are kept too.
 
     Raises:
         StorageError: a folder cannot be listed. Nothing is removed then.

@@ -117,7 +117,10 @@ class HeldoutComparison:
         self.first = [] if loss is None else [step, loss]
 
     def measure_curves(self) -> dict[str, float | None]:
-        """Return the metric ``heldout_loss/NAME`` for each compared input except the main held-out one."""
+        """Return the metric ``heldout_loss/NAME`` for each compared input except the main held-out one.
+
+        The sample of each input is the same at every step, so that the losses can be compared.
+        """
         losses: dict[str, float | None] = {}
         for name, stream in self._streams.items():
             if name == self._config.heldout_input:

@@ -2,8 +2,8 @@
 
 The memory estimates of pretraining and alignment call this module. It sums what each operation saves for the
 backward pass, either for tokenmill's GPU kernels (``is_fused``) or for the unfused versions, which save more.
-In the notation of arXiv:2205.05198, section 4, a 16-bit GPT block that stores no attention scores takes 32 s
-b h bytes. The paper's 34 include dropout masks.
+In the notation of arXiv:2205.05198, section 4, a 16-bit GPT block that stores no attention scores takes
+32 s b h bytes. The paper's 34 include dropout masks.
 
 A *region* is the computation between two tensor parallel collectives, in which a rank sees all tokens of its
 sequences. Its input is gathered once and saved in full. Sequence parallelism shards only the residual stream.

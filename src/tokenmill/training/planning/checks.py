@@ -197,8 +197,8 @@ def _describe_chunks(
     Only the lengths of the files reveal such chunks.
     """
     chunk_size = config.seq_len + 1
-    # One in ``size`` files has a divisible length by chance. Held-out data is often a single file, so it is
-    # ignored.
+    # One in ``chunk_size`` files has a divisible length by chance. Held-out data is often a single file, so
+    # it is ignored.
     trained = [
         (name, vocabulary.max_chunk_tokens) for name, vocabulary in tokenizers if name in config.mixture
     ]

@@ -125,9 +125,8 @@ def _measure(source: str, origins: Mapping[str, InputOrigin]) -> tuple[int, bool
     name, _, folder = source.partition("/")
     origin = origins.get(name, InputOrigin())
     if not (files := select_files(source, origin.files())):
-        source_origin = origins.get(
-            source
-        )  # this is the whole input's origin if its folders are not known yet
+        # If the input's folders are not known yet, this is the origin of the whole input.
+        source_origin = origins.get(source)
         is_unknown_folder = bool(folder) and source_origin is origin
         return (0 if is_unknown_folder else estimate_tokens(source_origin)), True
     max_read = _MAX_LOCAL_SHARDS if all(map(storage.is_local, files.values())) else _MAX_REMOTE_SHARDS

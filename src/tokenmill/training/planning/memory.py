@@ -429,9 +429,8 @@ def _head_bytes(layout: TrainingLayout) -> HeadBytes:
     logit_bytes = load.tokens * layout.model.vocab_size * load.exact
     hidden_bytes = load.tokens * layout.model.hidden_size * load.exact
     copies = layout.loss_copies
-    temporary_bytes = (
-        2 * logit_bytes if copies.logits else 0
-    )  # an operation's input and output, or their gradients
+    # The temporaries are an operation's input and output, or their gradients.
+    temporary_bytes = 2 * logit_bytes if copies.logits else 0
     return HeadBytes(
         kept=cross_entropy.kept
         + mtp.kept
