@@ -314,9 +314,10 @@ def test_run_refuses_folder_with_unrelated_files_and_leaves_it_untouched(world):
 def test_traceback_is_shown_only_with_debug_and_unexpected_errors_suggest_the_flag(world, monkeypatch):
     shown = invoke("status", "nowhere", "--debug").stderr
     assert "Traceback" in shown
+    # The traceback may also show the source line, which has the message in quotation marks.
     assert shown.count("no run was found in this folder") == 1 + shown.count(
         '"no run was found in this folder"'
-    )  # of the source
+    )
     monkeypatch.setattr(cli.status, "Watcher", lambda run_dir: 1 / 0)
     Path("run ü").mkdir()
     Path("run ü/run.json").touch()

@@ -234,7 +234,7 @@ def test_listed_inputs_are_read_in_order_and_deduplicated_without_being_copied(f
 
 
 @pytest.mark.not_quick
-def test_split_of_dataset_in_input_list_is_skipped(command, tmp_path):
+def test_input_list_skips_the_test_split_of_a_dataset(command, tmp_path):
     (tmp_path / "data").mkdir()
     for split in ("train", "test"):
         row = {"id": f"{split}-99", "text": "A text."}

@@ -205,7 +205,8 @@ class PretrainingCount:
         shard_folder = url.rpartition("/")[0]
         if shard_folder not in self._writers:
             self._writers[shard_folder] = find_job(url, folder)
-            # The shard is in a run folder, but the job that wrote it cannot be found.
+            # The shard is in a run folder, but the job that wrote it cannot be found. The shard's URL is
+            # checked because the input may name the shard by a plain path.
             if self._writers[shard_folder] is None and find_run(url):
                 self._finder.has_lost_runs = True
         writer = self._writers[shard_folder]

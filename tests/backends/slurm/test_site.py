@@ -184,7 +184,7 @@ class TestCampus:
         program = "from tokenmill.executors.task_process import allocated_tasks; print(allocated_tasks())"
         assert cluster.client("salloc", "-N3", "-t1", sys.executable, "-c", program).strip() == "3"
 
-    def test_site_probe_disables_the_mem_flag_on_a_cluster_without_memory_requests(self, tmp_path):
+    def test_site_probe_finds_the_cpu_partition(self, tmp_path):
         assert probed(tmp_path).partition == "cpu"
 
 
@@ -226,7 +226,7 @@ class TestNational:
         seen = run(job(ranks=4, gpus=1), job("b"), gpu_partition="gpu", **site)
         assert [each.get("CUDA_VISIBLE_DEVICES") for each in seen] == ["0,1"] * 4 + [None]
 
-    def test_site_probe_disables_the_mem_flag_on_a_cluster_without_memory_requests(self, tmp_path):
+    def test_site_probe_finds_the_gpu_partition_gpu_type_and_task_limit(self, tmp_path):
         site = probed(tmp_path)
         assert (site.gpu_partition, site.gpu_type, site.max_tasks) == ("gpu", "a100", 10)
 

@@ -92,7 +92,7 @@ def test_training_stopped_by_sigusr1_finishes_in_the_next_launch(case: Case) -> 
 
 
 @pytest.mark.slow
-def test_training_resumes_bit_for_bit_after_a_slurm_rank_is_killed(case: Case) -> None:
+def test_training_resumes_bit_for_bit_after_a_rank_is_killed(case: Case) -> None:
     outcomes = case.outcomes(ProcessesExecutor(2), send(signal.SIGKILL, 1))
     assert outcomes[-1] == "done"
     assert len(outcomes) == 2

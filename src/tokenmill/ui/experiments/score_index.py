@@ -63,7 +63,7 @@ class ScoreIndex:
     def find(self, weights: TrainedWeights) -> dict[BenchmarkMeasure, list[FoundScore]]:
         """Return a model's scores for each benchmark, metric and setup.
 
-        The score of the final weights comes first, and the others follow from newest to oldest.
+        If the final weights have a score, it comes first. The others follow from newest to oldest.
         """
         positions = set(self._by_digest.get(weights.digest, ()))
         for name in weights.all_folder_names:
