@@ -5,8 +5,11 @@ Every place at which an executor or the driver builds a refusal is either in a c
 """
 
 import ast
+import os
+import re
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -36,7 +39,7 @@ from tokenmill.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.capabilities import ChecksRuns
 from tokenmill.executors.launch import BlockingExecutor
-from tokenmill.executors.refusals import RunCheck
+from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import GangPart
 
@@ -497,6 +500,39 @@ def test_live_driver_is_a_note_in_a_dry_run_and_hides_no_other_refusal_of_a_run(
     driver_refusal, script_refusal = scene.check().refusals
     assert "another driver" in driver_refusal.what
     assert "still queued" in script_refusal.what
+
+
+@pytest.mark.parametrize("executor", ON_SLURM)
+def test_dry_run_stores_no_token_of_the_shell(executor, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path.cwd() / "cache"))
+    monkeypatch.setenv("HF_TOKEN", "hf_0123456789")
+    Scene(executor, monkeypatch).start(dry_run=True)
+    assert not list(Path.cwd().rglob("HF_TOKEN*"))
+
+
+@pytest.mark.parametrize(
+    ("url", "site", "named"),
+    [
+        ("s3://bucket/texts", {}, ["AWS_ENDPOINT_URL", "AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {"environment": ["AWS_ENDPOINT_URL"]}, ["AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {"secrets": {"AWS_SECRET_ACCESS_KEY": "/key"}}, ["AWS_ENDPOINT_URL"]),
+        ("s3://bucket/texts", {"setup": ["export AWS_ENDPOINT_URL=x"]}, ["AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {"flags": {"export": "ALL"}}, []),
+        ("/data/texts", {}, []),
+    ],
+)
+def test_run_on_slurm_warns_of_s3_variables_that_its_jobs_will_lack(url, site, named, monkeypatch):
+    for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_S3"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "key-of-this-test")
+    scene = Scene("slurm", monkeypatch)
+    scene.use_site(**site)
+    recipe = replace(make_recipe(*scene.jobs), inputs={"texts": (url,)})
+    executor = make_executor(PlacementOptions(**scene.placement), only_look=True)
+    check = executor.check_run(RunRequest(recipe=recipe, run_url=storage.absolute("run"), jobs=recipe.jobs))
+    assert re.findall(r"AWS_\w+", " ".join(check.warnings)) == named
+    assert "key-of-this-test" not in " ".join(check.warnings)
 
 
 def test_new_map_is_checked_by_its_executor_once(monkeypatch):

@@ -164,7 +164,7 @@ def _check_this_machine(request: RunRequest, executor: Executor, check: RunCheck
     with check.collecting():
         refuse_unwritable_folder(request.run_url)
     with check.collecting():
-        with_secrets(request.recipe, executor)
+        with_secrets(request.recipe, executor, is_dry_run=request.is_dry_run)
     if not executor.queues:  # the nodes behind a queue may have other packages
         with check.collecting():
             complete = {job.name for job in request.recipe.jobs} - {job.name for job in request.jobs}

@@ -15,8 +15,10 @@ from tokenmill.run_folder.secrets.declared import describe_webhooks
 __all__: list[str] = []
 
 
-def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
+def with_secrets(recipe: Recipe, executor: Executor, *, is_dry_run: bool = False) -> Recipe:
     """Return the recipe with the site's secret files and webhooks added, after checking the local files.
+
+    A dry run leaves out the secrets of the user's shell, since passing them on stores them in files.
 
     Raises:
         ConfigError: a file is missing, empty, or readable by others, or a variable of the site is a secret.
@@ -24,7 +26,8 @@ def with_secrets(recipe: Recipe, executor: Executor) -> Recipe:
     site = site_of(executor)
     secrets.check_variables(predict_variables(site.variables), f"site {site.name}")
     files = secrets.merged(recipe.secrets, site.secrets)
-    if ExecutorAdapter(executor).site:  # the tasks of other executors inherit this environment
+    # The tasks of an executor without a site inherit this environment.
+    if ExecutorAdapter(executor).site and not is_dry_run:
         files = with_user_secrets(files, site)
     secrets.check(files, must_exist=not executor.queues)
     return replace(recipe, secrets=files, webhooks=describe_webhooks(site.notify, environment.variables()))

@@ -28,6 +28,7 @@ from tokenmill.executors.planning.shortages import PILOT_ADVICE, describe_refusa
 from tokenmill.executors.refusals import SHORTAGE_TAG, RunCheck, RunRequest
 from tokenmill.executors.sites.container import missing_image
 from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.store_settings import describe_lost_store_settings
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job
@@ -60,6 +61,7 @@ def check_submission(request: RunRequest, executor: SubmittingExecutor) -> RunCh
     with check.collecting():
         check_shared_folder(request.run_url, executor.name)
     check_images(request, executor.site, check)
+    check.warnings += describe_lost_store_settings(request.recipe, request.jobs, executor.site)
     with check.collecting():
         executor.limit_policy.check_limits(request.jobs, check)
     # A mere estimate does not stop a run that has already started. Its driver warns instead.
@@ -139,7 +141,7 @@ def _try_scripts(request: RunRequest, executor: SubmittingExecutor, check: RunCh
             if not refusal or trial.is_unsupported(refusal):
                 continue
             header = _as_header(flags)
-            # A run that has started with this request goes on, and its driver deals with SLURM's answer.
+            # A run that has started with this request continues, and its driver handles SLURM's answer.
             if job.name not in request.unchanged_jobs and trial.is_final(refusal, header, cluster):
                 raise _build_refusal(job, refusal, header, cluster, executor.site)
         check.risks.append(f"{job.name}: SLURM cannot place it at the moment: {refusal}")

@@ -7,6 +7,7 @@ gpus             the hardware that a job gets on a site
 container        the site's container, and the command that starts it
 user_settings    the variables of the user's shell that jobs receive
 fabric_settings  the variables among them that configure NCCL and libfabric
+store_settings   the shell's S3 variables that jobs will lack
 hostlist         lists of nodes, such as gpu[01-04]
 """
 

@@ -106,13 +106,13 @@ def _warn_of_unexported(site: Site) -> None:
     for name, obstacle in _find_settings(site).items():
         if obstacle and "export" not in site.flags:
             warn_once(f"{name} from your shell is not passed to the jobs: {obstacle}")
-    exported = _parse_export(site)
+    exported = parse_export(site)
     dropped = [name for name in site.environment if _SETTING.fullmatch(name) and name not in exported]
     if dropped and "ALL" not in exported:
         warn_once(f"the site's flag `export` does not pass {', '.join(dropped)} to the jobs; add them to it")
 
 
-def _parse_export(site: Site) -> dict[str, str | None]:
+def parse_export(site: Site) -> dict[str, str | None]:
     """Return the variables in the site's ``export`` flag. A value of None means the shell's value."""
     words = (word.partition("=") for word in str(site.flags.get("export") or "ALL").split(","))
     return {name: value if equals else None for name, equals, value in words}
@@ -168,7 +168,7 @@ def _read_setting(site: Site, name: str) -> _Setting:
     if setup_value is not None:
         return _Setting(setup_value, f"`setup` in site {site.name}")
 
-    exported = _parse_export(site)
+    exported = parse_export(site)
     shell_value = user_variable(name) if exported.keys() & {"ALL", name} else ""
     flag_value = exported.get(name)
     if flag_value is not None:
