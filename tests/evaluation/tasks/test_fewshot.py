@@ -13,6 +13,7 @@ from tokenmill.evaluation.tasks.fewshot import shuffle_indices
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
+from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Piece
 
 Write = Callable[[str, Iterable[Mapping[str, Any]]], Piece]
@@ -134,3 +135,14 @@ def test_invalid_few_shot_row_is_reported_with_its_position(write: Write, tmp_pa
     (tmp_path / "shots.jsonl").write_text('{"goal"\n')
     with pytest.raises(InputError, match=r"shots.jsonl at text byte 0"):
         read(piece, shots, PromptingConfig(num_shots=1))
+
+
+@pytest.mark.parametrize(("rows", "num_examples"), [("abc", 2), ("abcd", 3)])
+def test_prompt_that_lacks_an_example_because_the_item_is_one_gets_a_warning(
+    write: Write, caplog: pytest.LogCaptureFixture, rows: str, num_examples: int
+) -> None:
+    warn_once.cache_clear()
+    shots = write("piqa.train.jsonl", piqa(*rows))
+    [item] = read(write("piqa.jsonl", piqa("a")), shots, PromptingConfig(num_shots=3))
+    assert item.prefix.count("Question:") == num_examples
+    assert ("has only 2 of 3 few-shot examples" in caplog.text) == (num_examples < 3)

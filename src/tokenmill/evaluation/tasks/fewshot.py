@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.items import describe_row_error
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
+from tokenmill.run_folder.files.events import warn_once
 
 __all__: list[str] = []
 
@@ -56,7 +57,8 @@ class FewShotPool:
         """Join the first ``num`` examples in ``order``, a sequence of row indices, into one text.
 
         Each example is followed by ``SEPARATOR``. A row that equals ``question`` is skipped, so that an item
-        is never its own example. MMLU's dev and validation splits share such a row.
+        is never its own example. MMLU's dev and validation splits share such a row. If no other row can
+        replace the skipped one, the text has fewer examples, and a warning says so.
 
         Raises:
             InputError: there are too few rows.
@@ -70,7 +72,13 @@ class FewShotPool:
                 fix="pass a larger file of examples as the input `shots`, or lower num_shots in `asks`",
             )
         others = (shown.solved for shown in map(self._question, order) if shown != question)
-        return "".join(example + SEPARATOR for example in itertools.islice(others, num))
+        examples = list(itertools.islice(others, num))
+        if len(examples) < num:
+            warn_once(
+                f"{self._where}: an item's prompt has only {len(examples)} of {num} few-shot examples, since "
+                "the item itself is among the rows of examples. Add more rows, or remove the item from them"
+            )
+        return "".join(example + SEPARATOR for example in examples)
 
 
 def shuffle_indices(num_rows: int, key: str) -> Iterator[int]:
