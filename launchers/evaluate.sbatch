@@ -18,8 +18,8 @@ set -e
 # Load your modules and activate your environment here, unless you have done so before sbatch.
 
 # A dry run or a smoke test without a model or benchmarks takes a small model and the sample.
-if [[ $* =~ dry-run|smoke-test && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M "$@"; fi
-if [[ $* =~ dry-run|smoke-test && $* != *--items* ]]; then set -- --items sample://items "$@"; fi
+if [[ $* =~ dry-run|--smoke-test && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M "$@"; fi
+if [[ $* =~ dry-run|--smoke-test && $* != *--items* ]]; then set -- --items sample://items "$@"; fi
 
 flags=(
     --executor allocation  # start one worker per GPU of these nodes, with srun

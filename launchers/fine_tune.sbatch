@@ -18,8 +18,8 @@ set -e
 # Load your modules and activate your environment here, unless you have done so before sbatch.
 
 # A dry run or a smoke test without a model or data takes a small model and the sample.
-if [[ $* =~ dry-run|smoke-test && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M-Instruct "$@"; fi
-if [[ $* =~ dry-run|smoke-test && $* != *--data* ]]; then set -- --data sample://chat "$@"; fi
+if [[ $* =~ dry-run|--smoke-test && $* != *--model* ]]; then set -- --model HuggingFaceTB/SmolLM2-135M-Instruct "$@"; fi
+if [[ $* =~ dry-run|--smoke-test && $* != *--data* ]]; then set -- --data sample://chat "$@"; fi
 
 # Epochs, batch size and learning rate follow from the model and the data, unless you add their flags.
 flags=(

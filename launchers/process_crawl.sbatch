@@ -17,7 +17,7 @@ set -e
 # Load your modules and activate your environment here, unless you have done so before sbatch.
 
 # A dry run or a smoke test without a crawl takes the sample.
-if [[ $* =~ dry-run|smoke-test && $* != *--data* ]]; then set -- --data sample://pages "$@"; fi
+if [[ $* =~ dry-run|--smoke-test && $* != *--data* ]]; then set -- --data sample://pages "$@"; fi
 
 flags=(
     --executor allocation  # start workers on the cores of these nodes, with srun

@@ -23,7 +23,7 @@ set -e
 # Without a run's name first, this is the run of pretrain_4d.sbatch.
 if [[ $# == 0 || $1 == -* ]]; then
     # Before that run has started, all of its plan is left. (Under sbatch, $0 is a copy in SLURM's spool.)
-    if [[ $* =~ dry-run|smoke-test && ! -e runs/pretrain && -z $SLURM_JOB_ID ]]; then
+    if [[ $* =~ dry-run|--smoke-test && ! -e runs/pretrain && -z $SLURM_JOB_ID ]]; then
         echo "runs/pretrain has not started, so this checks pretrain_4d.sbatch" >&2
         exec bash "$(dirname "$0")/pretrain_4d.sbatch" "$@"
     fi

@@ -78,6 +78,12 @@ def test_smoke_test_gets_the_same_sample_inputs_as_the_dry_run(name):
     assert launch(name, "--smoke-test") == launch(name, "--dry-run").replace("--dry-run", "--smoke-test")
 
 
+@pytest.mark.parametrize("name", ["process_crawl", "evaluate", "fine_tune", "resume"])
+def test_real_run_in_a_folder_named_smoke_test_gets_no_sample_inputs(name):
+    flags = ["--run-dir", "runs/smoke-test"]
+    assert launch(name, *flags).splitlines() == [*launch(name).splitlines(), *flags]
+
+
 @pytest.mark.not_quick
 def test_dry_run_fails_when_the_header_has_too_few_gpus_for_the_layout():
     words = launch("pretrain_4d", "--dry-run", "--sbatch-args=-N 1 --gpus-per-node=4").splitlines()
