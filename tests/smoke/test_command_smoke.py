@@ -82,7 +82,7 @@ ANNOUNCE_AND_SLEEP = "echo >>../starts; exec sleep 9999"
 
 
 class CommandClock:
-    """Replaces the module ``time``. It stands still until a command has run ``ANNOUNCE_AND_SLEEP``.
+    """Replaces the module ``time``. It does not advance until a command has run ``ANNOUNCE_AND_SLEEP``.
 
     Each such start then lets ``DEADLINE_SECONDS`` pass, within ten polls.
     """
@@ -198,9 +198,9 @@ def test_smoke_test_shows_the_missing_import_of_a_rank_on_another_node():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("command_clock")
-def test_smoke_test_cannot_tell_whether_a_silent_script_continued():
+def test_smoke_test_cannot_show_whether_a_silent_script_continued():
     output = smoke_test("--", "bash", "-c", ANNOUNCE_AND_SLEEP)
-    assert "CANNOT TELL" in output
+    assert "CANNOT SHOW" in output
     assert "INCOMPLETE" in output
 
 
@@ -440,10 +440,15 @@ def test_smoke_test_advises_to_delete_only_the_files_that_it_has_created():
     Path("out").mkdir()
     Path("out/old.pt").touch()
     os.utime("out/old.pt", (0, 0))
-    Path("train.py").write_text("for name in ('old', 'new'):\n    open(f'out/{name}.pt', 'w').write('test')")
+    Path("out/rotated.pt").touch()
+    Path("train.py").write_text(
+        "import os\nos.remove('out/rotated.pt')\n"
+        "for name in ('old', 'new'):\n    open(f'out/{name}.pt', 'w').write('test')"
+    )
     output = smoke_test("--", "nice", "python", "train.py", "--output=out")
     assert "not checked before the start: train.py" in output
-    assert "the command names existing weights: out/old.pt." in output
+    assert "the command names existing weights: out/old.pt, out/rotated.pt." in output
+    assert "were DELETED or renamed: out/rotated.pt. Check" in output
     assert "new since the test began: out/new.pt. Delete" in output
     assert "OVERWRITTEN or appended to: out/old.pt. Check" in output
 

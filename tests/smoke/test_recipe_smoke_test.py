@@ -6,21 +6,24 @@ import tempfile
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import cli, recipes
+from tokenmill import cli, recipes, storage
 from tokenmill.alignment.configs import SamplingOptions
 from tokenmill.alignment.reinforcement.mixture.reasoning_gym_adapter import ReasoningGymAdapter
+from tokenmill.api import smoke_testing
 from tokenmill.api.estimates import build_request
+from tokenmill.api.options import Output
 from tokenmill.base import system
 from tokenmill.config import yaml_values
 from tokenmill.data.trained.train_classifier import TrainClassifierConfig
 from tokenmill.data.trained.train_scorer import TrainScorerConfig
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.harness.limits import RequestLimits
 from tokenmill.executors.planning.shrinking import (
@@ -44,6 +47,7 @@ from tokenmill.smoke.recipe.findings import describe_gaps, describe_limits
 from tokenmill.smoke.recipe.shrinking import shrink_recipe
 from tokenmill.smoke.report import SmokeReport
 from tokenmill.smoke.scratch import scratch_folder
+from tokenmill.storage.names import PICKLES
 from tokenmill.training.shared_options import LoopOptions
 
 CLUSTER = ("--partition", "gpu", "--detach")
@@ -291,6 +295,15 @@ def test_smoke_test_changes_neither_a_resumed_run_nor_a_run_that_it_reads(tmp_pa
         result, _ = smoke_test(*words)
         assert result.exit_code == 0, result.output
     assert list_files(tmp_path / "runs") == before
+
+
+def test_smoke_test_asks_for_trust_before_it_runs_the_pickles_of_a_remote_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(smoke_testing, "run_smoke_test", lambda *_: pytest.fail("the run's code was started"))
+    run_url = f"memory://{tmp_path.name}"
+    storage.write_atomic(storage.join(run_url, PICKLES, "reward.py"), b"")
+    plan = SimpleNamespace(summary={"stops": [], "machine_stops": [], "unchecked": []})
+    with pytest.raises(IdentityError, match="not confirmed that you trust"):
+        smoke_testing.smoke_test_recipe(load("documents"), run_url, plan, Output(quiet=True))
 
 
 @pytest.mark.not_quick

@@ -4,16 +4,18 @@
 recipe, with the cluster's sizes. ``smoke.recipe`` then runs its tiny form.
 """
 
+from tokenmill import storage
 from tokenmill.api.estimates import build_request
 from tokenmill.api.options import Output, print_warning, show_smoke_report, stdout_to_stderr
 from tokenmill.api.plan_view import RunPlan
-from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets.declared import recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 from tokenmill.smoke.recipe.running import run_smoke_test
 from tokenmill.smoke.report import SmokeReport, begin_report
+from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
@@ -36,6 +38,8 @@ def _run_tiny_recipe(recipe: Recipe, run_dir: str, report: SmokeReport, output: 
             print_warning(f"smoke test: {line}")
 
     confirm_run(run_dir)  # unlike a dry run, the test runs the code that the run's records name
+    if storage.list_names(storage.join(run_dir, PICKLES)):
+        confirm_remote_modules(run_dir, ["its pickles"])
     hide_in_streams(recipe_redactor(recipe).text)
     log(f"running a tiny form of {recipe.name} in a scratch folder; {run_dir} stays as it is")
     custom_jobs = [job.name for job in recipe.jobs if job.kind.is_custom_code and not job.kind.writes_outside]

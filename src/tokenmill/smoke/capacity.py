@@ -7,14 +7,14 @@ from tokenmill.base import system
 __all__: list[str] = []
 
 _FEW_RANKS = 4
-"""So many ranks are started on any machine."""
+"""Number of ranks that a smoke test starts without checking the free memory."""
 _MAX_RANKS = 16
 _RANK_BYTES = 500_000_000
 """Memory of a process that has imported torch and a framework, together with its worker."""
 
 
 def fits_here(num_ranks: int) -> bool:
-    """Return whether this machine has the memory for so many ranks, and would start them in minutes."""
+    """Return whether this machine has the memory for ``num_ranks`` ranks, and would start them in minutes."""
     if num_ranks <= _FEW_RANKS:
         return True
     available_bytes = system.read_available_bytes()

@@ -22,7 +22,7 @@ MAX_ITEM_SECONDS = 30.0
 """Default duration of each start."""
 _MAX_TASKS = 3
 _MAX_CHECKED_ITEMS = 5000
-"""Number of first items that are looked up as paths, which is slow on a shared file system."""
+"""Number of first items that are checked as paths, which is slow on a shared file system."""
 
 
 def choose_items(items: Sequence[Sequence[str]]) -> list[Sequence[str]]:
@@ -86,7 +86,7 @@ def report_restart(report: SmokeReport, folder: JobFolder, shard: int, command: 
             f"`{command}` STARTED OVER, so --time must cover a whole item: {comparison.evidence}"
         )
     else:
-        report.warnings.append(f"the test CANNOT TELL whether `{command}` continued: {comparison.evidence}")
+        report.warnings.append(f"the test CANNOT SHOW whether `{command}` continued: {comparison.evidence}")
 
 
 def _select_output(log: str) -> str:

@@ -48,7 +48,7 @@ class _LineForm:
 
 @dataclass(frozen=True, kw_only=True)
 class RestartComparison:
-    """The answer of the output to whether a restart has continued."""
+    """The verdict on whether a restart has continued, with the evidence from the script's output."""
 
     verdict: Literal["continued", "started over", "unknown"]
     evidence: str

@@ -97,7 +97,7 @@ class ScriptTest:
         self._report_files(files_before)
 
     def _report_files(self, files_before: FileTimes) -> None:
-        """Report the files that the script has written. Only the new ones are safe to delete."""
+        """Report the files that the script has written or deleted. Only the new ones are safe to delete."""
         changed = self._search.list_changed(files_before)
         new_files = [path for path in changed if path not in files_before]
         overwritten_files = [path for path in changed if path in files_before]
@@ -110,6 +110,11 @@ class ScriptTest:
             self._report.warnings.append(
                 "these files existed before the test, and were OVERWRITTEN or appended to: "
                 f"{_name_files(overwritten_files)}. Check them before the real run"
+            )
+        if deleted_files := self._search.list_deleted(files_before):
+            self._report.warnings.append(
+                "these files existed before the test, and were DELETED or renamed: "
+                f"{_name_files(deleted_files)}. Check whether the real run needs them"
             )
 
     def _test_at_size(self, size: ScriptSize, run_url: str) -> CommandFailure | None:
@@ -220,7 +225,7 @@ class ScriptTest:
             )
         elif comparison.verdict == "unknown":
             report.add_incomplete(
-                f"the test CANNOT TELL whether the script continued: {comparison.evidence}. "
+                f"the test CANNOT SHOW whether the script continued: {comparison.evidence}. "
                 f"Print lines such as `step 12`. If the script starts slowly, {_LONGER}"
             )
         elif first.checkpoints:

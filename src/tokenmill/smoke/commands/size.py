@@ -81,7 +81,7 @@ def choose_small_size(job: Job, full_size: ScriptSize) -> ScriptSize:
 def resize_job(job: Job, size: ScriptSize) -> Job:
     """Return a script job with another size.
 
-    The job keeps its GPUs, which tell a launcher how many processes to start. The script sees none of them.
+    The job keeps its GPUs, since a launcher starts one process for each. The script sees none of them.
     """
     config = build(ScriptConfig, job.config, job.name)
     launcher = find_launcher(config.command, config.working_dir)

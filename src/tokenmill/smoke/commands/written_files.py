@@ -48,6 +48,10 @@ class FileSearch:
         """Return the files that are new or modified since ``earlier`` was read."""
         return sorted(path for path, _ in self.read_times().items() - earlier.items())
 
+    def list_deleted(self, earlier: FileTimes) -> list[str]:
+        """Return the files of ``earlier`` that no longer exist."""
+        return sorted(path for path in earlier if not os.path.lexists(os.path.join(self._folder, path)))
+
     def select_checkpoints(self, paths: list[str]) -> list[str]:
         """Return the paths that belong to ``--checkpoint``, or that are named like files of weights."""
         matches = tuple(self._shorten(match) + os.sep for match in self._match_pattern())

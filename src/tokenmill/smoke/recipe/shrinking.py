@@ -168,7 +168,7 @@ def _choose_mesh(job: Job, real_config: object, config: object) -> Mesh | None:
 def _count_tasks(job: Job, config: object) -> int:
     """Return the number of tasks of a job without a training layout."""
     if job.layout == "array":
-        return 1  # the time-limit signal then finds a shard that has not begun
+        return 1  # the time-limit signal then finds a shard that has not started
     engine = next(find_parts(config, EngineConfig), None)
     if engine is not None and engine.tp * engine.pp > 1:
         return engine.tp * engine.pp

@@ -55,7 +55,7 @@ def _is_partly_done(folder: JobFolder) -> bool:
         num_done = len(folder.done())
         return num_done > 0 and num_done < len(folder.plan())
     if job.kind.is_custom_code and not job.kind.is_training:
-        # Custom code has begun once it has saved something, or has reported its progress.
+        # Custom code has started once it has saved something, or has reported its progress.
         return bool(storage.list_names(folder.at("progress"))) or storage.exists(folder.at("now.json"))
     statuses = read_training_statuses(folder.url)
     return any(0 < status.step < status.num_steps for status in statuses)
