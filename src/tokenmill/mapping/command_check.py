@@ -32,8 +32,8 @@ __all__: list[str] = []
 
 _SHELLS = ("bash", "sh", "zsh")
 _PYTHON = re.compile(r"python(3[\d.]*)?")
-_ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
-_SEARCH_PATH = re.compile(r"(PATH|PYTHONPATH|PYTHONHOME)=")
+_ASSIGNMENT = re.compile(r"[A-Za-z_]\w*\+?=")
+_SEARCH_PATH = re.compile(r"(PATH|PYTHONPATH|PYTHONHOME)\+?=")
 _EXPANDED = re.compile(r"[$*?\[{]|^~")
 """Matches a word of shell code whose value is known only when it runs."""
 _HARMLESS_PROGRAMS = ("set", "export", "echo", "printf", "mkdir", "date", "hostname", "ulimit", "true")
@@ -209,8 +209,8 @@ class CommandCheck:
             if not _ASSIGNMENT.match(word):
                 check.check_words(words[index:])
                 return
-            if _SEARCH_PATH.match(word):
-                check = replace(check, software_source=f"the command's own {word.partition('=')[0]}")
+            if search_path := _SEARCH_PATH.match(word):
+                check = replace(check, software_source=f"the command's own {search_path[1]}")
 
     def _check_executable(self, words: Sequence[str]) -> None:
         """Check a program that is named by its path, if it is a script that begins with ``#!``."""
@@ -299,7 +299,7 @@ class CommandCheck:
         for previous, word in zip(["", *arguments], arguments, strict=False):
             if re.fullmatch(r"-[A-Za-z]*m", previous):
                 self._check_module(python, word)
-            elif re.fullmatch(r"-[A-Za-z]*c", previous):
+            elif re.fullmatch(r"-(?![WX])[A-Za-z]*c", previous):
                 if not self._is_unknown(word, "the Python code"):
                     self._compile(python, os.fsencode(word), f"{python} -c")
             elif word == "-" or re.fullmatch(r"-[mc].+", word):
