@@ -160,12 +160,6 @@ class LimitPolicy(Protocol):
     is_in_the_way: bool
     """Whether this process is a controller that keeps a job waiting, and must hand over to a gate."""
 
-    def admit(self, jobs: Sequence[Job]) -> list[str]:
-        """Return a sentence with a fix for each limit on resources, jobs or hours that the jobs exceed.
-
-        Raise ``SubmissionError`` if a job can never start.
-        """
-
     def choose_cores(self, job: Job) -> int:
         """Return the cores per task for a GPU job whose recipe does not set a number of CPUs."""
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 from entries import lab_site
+from limit_checks import check_limits
 from pool_jobs import wait_for
 from typer.testing import CliRunner
 
@@ -211,8 +212,8 @@ def test_workers_are_not_packed_when_the_run_uses_older_frozen_code(answers, tmp
 def test_a_worker_larger_than_a_node_is_refused(answers, key, size):
     policy = SlurmExecutor(Site(name="s", partition="cpu")).limit_policy
     with pytest.raises(SubmissionError, match=f"--set jobs.work.resources.{key}={size};"):
-        policy.admit(make_recipe(1, **{key: size + 1}).jobs)
-    assert policy.admit(make_recipe(1, **{key: size}).jobs) == []
+        check_limits(policy, make_recipe(1, **{key: size + 1}).jobs)
+    assert check_limits(policy, make_recipe(1, **{key: size}).jobs) == []
 
 
 @pytest.mark.parametrize(("flags", "cap"), [({}, 5 * GB), ({"mem": ""}, 5 * GB), ({"mem": "1G"}, 2 * GB)])
@@ -301,13 +302,13 @@ def test_gpu_job_is_reported_or_rejected_on_a_cluster_without_gpus(answers, part
     site = Site(name="s", partition=partition)
     policy = SlurmExecutor(site).limit_policy
     jobs = make_recipe(1, gpus=1).jobs
-    assert "SLURM shows none" in policy.admit(jobs)[0]
-    assert policy.admit(jobs)
+    assert "SLURM shows none" in check_limits(policy, jobs)[0]
+    assert check_limits(policy, jobs)
     answers["config"] += "GresTypes = (null)\n"
     with pytest.raises(SubmissionError, match=r"--set jobs\.work\.resources\.gpus=0"):
-        policy.admit(jobs)
-    assert not policy.admit(make_recipe(1, gpus=0).jobs)
-    assert not SlurmExecutor(replace(site, flags={"gpus-per-task": ""})).limit_policy.admit(jobs)
+        check_limits(policy, jobs)
+    assert not check_limits(policy, make_recipe(1, gpus=0).jobs)
+    assert not check_limits(SlurmExecutor(replace(site, flags={"gpus-per-task": ""})).limit_policy, jobs)
 
 
 def test_limit_messages_use_the_singular_for_one_task(answers):
@@ -327,7 +328,7 @@ def test_default_partition_limits_apply_unless_a_job_submit_plugin_is_configured
     policy = SlurmExecutor(Site(name="s")).limit_policy
     job = leave_open(make_recipe(1, gpus=1).jobs[0], None, set())
     is_default = plugin == "(null)"
-    assert ("SLURM shows none" in "".join(policy.admit([job]))) == is_default
+    assert ("SLURM shows none" in "".join(check_limits(policy, [job]))) == is_default
     assert policy.fit_default_time(job).resources.time_seconds == (600 if is_default else 3600)
     assert ("ask for 10 min, not 60" in caplog.text) == is_default
 

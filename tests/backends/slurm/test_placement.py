@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import yaml
+from limit_checks import check_limits
 from sharing_jobs import make_job
 
 from tokenmill.api.admission import AdmissionOptions, admit_run
@@ -254,7 +255,7 @@ def test_invalid_site_files_are_rejected(text, message):
 
 
 def check(site, **resources):
-    return SlurmExecutor(site_from(site)).limit_policy.admit([job(**resources)])
+    return check_limits(SlurmExecutor(site_from(site)).limit_policy, [job(**resources)])
 
 
 @pytest.mark.parametrize(
@@ -414,7 +415,7 @@ def test_every_slurm_command_targets_the_cluster_of_the_site(centre, detach, mon
     [launch] = launches_of(folders_of(run.url)["clean"])
     executor = run.executor
     executor.check_requests(jobs)
-    executor.limit_policy.admit(jobs)
+    check_limits(executor.limit_policy, jobs)
     preview_recipe(recipe(*jobs), f"{run.url}-2", executor)
     for ask in (executor.ends, executor.tasks_left, executor.failed_hosts, executor.obstacle):
         ask(launch)
@@ -560,7 +561,7 @@ def test_unknown_account_error_gives_the_site_file_line_and_the_valid_accounts(c
     path.write_text("partition: shared\naccount: typo\ncontrollers: {max_jobs: 5}\n")
     executor = make_executor(PlacementOptions(executor="slurm", site=str(path)), only_look=True)
     with pytest.raises(SubmissionError) as caught:
-        executor.limit_policy.admit([job()])
+        check_limits(executor.limit_policy, [job()])
     choices = 'account: "lab-cpu", or account: "other"'
     assert caught.value.fix == f"correct {path} line 2: account; write the account to be billed: {choices}"
 
@@ -650,5 +651,5 @@ def test_trainer_that_leaves_no_gpu_for_its_sampler_under_user_limits_is_rejecte
     with pytest.raises(
         SubmissionError, match=rf"(?s)must run at the same time.*t.resources.tasks={ranks - 1}"
     ):
-        policy.admit([job("t", tasks=ranks, gpus=1), sampler])
-    assert not policy.admit([job("t", tasks=ranks - 1, gpus=1), sampler])
+        check_limits(policy, [job("t", tasks=ranks, gpus=1), sampler])
+    assert not check_limits(policy, [job("t", tasks=ranks - 1, gpus=1), sampler])

@@ -3,11 +3,13 @@
 ``tools.faults.real_size`` makes such requests to a real SLURM.
 """
 
+import functools
 import re
 import subprocess
 from dataclasses import replace
 
 import pytest
+from limit_checks import check_limits
 
 from tokenmill import recipes
 from tokenmill.api.admission import AdmissionOptions, admit_run, check_run
@@ -258,7 +260,7 @@ def test_site_ntasks_flag_does_not_apply_to_a_single_rank_job():
 def test_node_count_check_is_skipped_only_if_a_submit_plugin_chooses_the_partition(whole_nodes, partition):
     whole_nodes["config"] += "JobSubmitPlugins = lua\n"
     site = replace(SITE, partition=partition, flags={"nodes": "101"})
-    problems = SlurmExecutor(site).limit_policy.admit([gang(tasks=101, cpus=128)])
+    problems = check_limits(SlurmExecutor(site).limit_policy, [gang(tasks=101, cpus=128)])
     assert ("lower the flag nodes" in "".join(problems)) == bool(partition)
 
 
@@ -270,7 +272,7 @@ def test_controller_job_with_max_queued_jobs_of_one_fails_with_advice_to_raise_i
 
 @pytest.mark.usefixtures("whole_nodes")
 def test_gang_job_needing_more_nodes_than_the_partition_has_is_reported():
-    describe = SlurmExecutor(SITE).limit_policy.admit
+    describe = functools.partial(check_limits, SlurmExecutor(SITE).limit_policy)
     assert not describe([gang(tasks=100, cpus=128)])
     assert "101 nodes, but partition cpu has 100" in describe([gang(tasks=101, cpus=128)])[0]
 

@@ -13,6 +13,7 @@ from datetime import datetime
 from types import SimpleNamespace
 
 import pytest
+from limit_checks import check_limits
 
 from tokenmill.backends.controllers import leave_gate
 from tokenmill.backends.slurm import controller
@@ -152,30 +153,30 @@ def test_time_limit_warning_names_its_source_and_a_qos_can_override_the_partitio
 def test_job_exceeding_a_qos_limit_is_rejected_with_a_fix_that_works(slurm, limit, asked, key, value):
     slurm.qos["part"] = limit
     with pytest.raises(SubmissionError, match="QOS part allows") as refusal:
-        policy().admit([gang(**asked)])
+        check_limits(policy(), [gang(**asked)])
     assert refusal.value.fix.endswith(f"--set jobs.a.resources.{key}={value}")
-    assert not policy().admit([gang(**asked | {key: value})])
-    assert not policy(partition="cpu,free").admit([gang(**asked)])
+    assert not check_limits(policy(), [gang(**asked | {key: value})])
+    assert not check_limits(policy(partition="cpu,free"), [gang(**asked)])
 
 
 def test_qos_cpu_limit_applies_to_the_sum_of_gang_parts_but_to_single_array_tasks(slurm):
     slurm.qos["normal"] = {"maxtrespu": "cpu=4"}
-    assert not policy().admit([replace(gang(tasks=100), layout="array")])
+    assert not check_limits(policy(), [replace(gang(tasks=100), layout="array")])
     with pytest.raises(SubmissionError, match="5 CPUs"):
-        policy().admit([gang(cpus=1, parts=(GangPart(ranks=1, cpus=2), GangPart(ranks=1, cpus=3)))])
+        check_limits(policy(), [gang(cpus=1, parts=(GangPart(ranks=1, cpus=2), GangPart(ranks=1, cpus=3)))])
 
 
 def test_a_closed_account_is_refused_unless_a_plugin_may_choose_another_qos(slurm):
     slurm.text["own"] = "MaxSubmitJobs=0(0)"
     with pytest.raises(SubmissionError, match=r"account sub allows 0 jobs \(MaxSubmitJobs\)"):
-        policy().admit([gang()])
+        check_limits(policy(), [gang()])
     slurm.text["config"] = "JobSubmitPlugins = lua"
-    assert "MaxSubmitJobs" in policy().admit([gang()])[0]
+    assert "MaxSubmitJobs" in check_limits(policy(), [gang()])[0]
 
 
 def test_exhausted_account_hours_give_one_warning_for_all_jobs(slurm):
     slurm.text["top"] = "GrpTRESMins=billing=600(601),gres/gpu=0(0)"
-    [warning] = policy().admit([gang(), replace(gang(cpus=1), name="b")])
+    [warning] = check_limits(policy(), [gang(), replace(gang(cpus=1), name="b")])
     assert warning.startswith("a and 1 more: account top has 0.0 of 10.0 hours of billing units left")
 
 
@@ -344,4 +345,4 @@ def test_limit_error_suggests_a_site_section_whose_qos_allows_the_job(slurm):
     slurm.qos["normal"] = {"maxtres": "node=1"}
     sections = {"far": SiteSection(partition="free", qos="other"), "large": SiteSection(qos="other")}
     with pytest.raises(SubmissionError, match=r"--set jobs\.a\.resources\.section=large$"):
-        policy(sections=sections).admit([gang()])
+        check_limits(policy(sections=sections), [gang()])

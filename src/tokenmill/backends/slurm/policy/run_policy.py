@@ -117,18 +117,8 @@ class RunPolicy:
                 problems += filter(None, [find_width_problem(job, self._site, facts) for job in group])
         return problems
 
-    def admit(self, jobs: Sequence[Job]) -> list[str]:
-        """Check the jobs against the cluster's limits, and return warnings for problems that may go away.
-
-        Raises:
-            SubmissionError: a job can never start.
-        """
-        problems = self._find_problems(jobs)
-        self._refuse_final_problems(problems)
-        return [_describe_problem(problem) for problem in problems]
-
     def check_limits(self, jobs: Sequence[Job], check: RunCheck) -> None:
-        """Make the checks of ``admit``, and add the findings to ``check``."""
+        """Check the jobs against the cluster's limits, and add the refusals and risks to ``check``."""
         problems = self._find_problems(jobs)
         check.limit_stops += [_describe_problem(problem) for problem in problems if problem.is_final]
         risks = [_describe_problem(problem) for problem in problems if not problem.is_final]
