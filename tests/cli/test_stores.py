@@ -191,7 +191,7 @@ def read_log_in_browser(place: Place, line: str) -> str:
 
 @dataclass(frozen=True)
 class Case:
-    """A command line, in which RUN stands for the run folder."""
+    """A command line, in which RUN means the run folder."""
 
     line: str
     run: str = ""

@@ -132,7 +132,7 @@ def with_site_hardware(recipe: Recipe, placement: PlacementOptions) -> Recipe:
 
 
 def refresh_site_hardware(recipe: Recipe, placement: PlacementOptions) -> Recipe:
-    """Do as ``with_site_hardware`` for a stored run, which continues even if a hardware file is gone."""
+    """Return a stored recipe with its site's GPUs. If a hardware file is gone, warn and change nothing."""
     try:
         return with_site_hardware(recipe, placement)
     except ConfigError as error:
@@ -141,9 +141,9 @@ def refresh_site_hardware(recipe: Recipe, placement: PlacementOptions) -> Recipe
 
 
 def with_placed_hardware(recipe: Recipe, placement: PlacementOptions) -> Recipe:
-    """Do as ``with_site_hardware``, and also let a GPU type in the options replace the run's hardware.
+    """Return the recipe with its site's GPUs. A GPU type in the options also replaces the run's hardware.
 
-    If the jobs get different GPUs, as in different sections of the site, none of them stands for the run.
+    If the jobs get different GPUs, as in different sections of the site, the run keeps its own hardware.
     """
     recipe = with_site_hardware(recipe, placement)
     # The site may know better which variant of the type it has.

@@ -27,7 +27,7 @@ _OTHER_RUN_DIR = "If you use --run-dir, or the command stays the same, also pass
 
 
 def refuse_to_disturb_script(run: RecipeRun) -> None:
-    """Raise ConfigError if the script, which begins from nothing in a test, has files of a real run."""
+    """Raise ConfigError if the script, which starts at step 0 in a test, has files of a real run."""
     job = run.recipe.jobs[0]
     config = build(ScriptConfig, job.config, job.name)
     fix = "point the script at another output folder for the test"

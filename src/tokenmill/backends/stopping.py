@@ -178,7 +178,7 @@ def interruptible(*, keeps_progress: bool = True) -> Iterator[None]:
     finally:
         _keeps_progress.reset(reset_token)
         for number, old_handler in old_handlers.items():
-            # None stands for a handler that was set in C, which Python cannot restore.
+            # None means a handler that was set in C, which Python cannot restore.
             signal.signal(number, signal.SIG_DFL if old_handler is None else old_handler)
 
 

@@ -1,4 +1,4 @@
-"""The question that an executor is asked before a run starts, and its answer.
+"""The request and the result of an executor's check before a run starts.
 
     run ──────┐
               ├─ RunRequest ──► Executor.check_run ──► RunCheck

@@ -42,7 +42,7 @@ CustomPolicyLoss = Annotated[PolicyLoss, ByName(POLICY_LOSS.find)]
 def call_loss(loss: PolicyLoss, completion: PolicySample, during: str) -> Tensor:
     """Call a custom loss, and raise ConfigError if it fails or does not return one number per token.
 
-    ``during`` tells error messages when the call was made, such as "in a trial on a dummy answer".
+    ``during`` gives error messages the time of the call, such as "in a trial on a dummy answer".
     """
     # A loss that changes its arguments in place must not change those of the next pass.
     copy = completion._replace(

@@ -200,7 +200,7 @@ class ArticleWriter:
     def _write_paragraph_line(self, marked: str) -> str:
         """Return the final text of one line of a paragraph, or "" if only punctuation is left.
 
-        A formula that stands alone is written as display math.
+        A formula on a line of its own is written as display math.
         """
         if formula := marks.FORMULA_LINE.fullmatch(_strip_holes(marked)):
             return f"$${self._shelf.texts[int(formula[1])]}{formula[2]}$$"

@@ -145,7 +145,7 @@ class RegexRules:
         ]
         if not spans:
             return words
-        # Choose a run unless its first or last word lies in a run that was considered earlier.
+        # Choose a run unless its first or last word is in a run that was considered earlier.
         chosen: dict[int, int] = {}
         taken: set[int] = set()
         for start, end in sorted(spans, key=lambda span: (span[0] - span[1], span[0])):

@@ -83,7 +83,7 @@ def split_conversations(text: str) -> list[str | dict[str, Any]]:
     >>> split_conversations(conversation_text([{"role": "user", "content": "2+2?"}]) + "A:")
     [{'messages': [{'role': 'user', 'content': '2+2?'}], 'is_open': False}, 'A:']
     """
-    parts = text.split(_MARK)  # the parts at odd positions lie between two marks, and so are conversations
+    parts = text.split(_MARK)  # the parts at odd positions are between two marks, and so are conversations
     return [json.loads(part) if number % 2 else part for number, part in enumerate(parts) if part]
 
 

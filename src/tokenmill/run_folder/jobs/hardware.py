@@ -4,7 +4,7 @@ A description travels like this::
 
     configs/hardware/NAME.yaml ──► Recipe.hardware ──► run.json ──► Task.hardware
 
-The GPUs that a site describes take the same way, in ``Recipe.site_hardware``.
+The GPUs that a site describes are passed on in the same way, in ``Recipe.site_hardware``.
 """
 
 from collections.abc import Mapping

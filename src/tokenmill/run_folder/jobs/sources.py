@@ -118,7 +118,7 @@ def name_by_step(paths: Sequence[str], files: list[InputFile]) -> list[InputFile
     new_names = {name: name for name in checkpoint_names}
     for file in files:
         state = state_of(read_index(file.url)) if file.url.endswith(f"/result/{INDEX_NAME}") else None
-        if state and f"step-{state.step:06d}" not in checkpoint_names:  # such as a fine-tuning's best step
+        if state and f"step-{state.step:06d}" not in checkpoint_names:  # such as the best step of an SFT job
             new_names["result"] = f"step-{state.step:06d}"
     renamed = []
     for file in files:

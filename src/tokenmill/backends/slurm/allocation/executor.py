@@ -383,7 +383,7 @@ class AllocationExecutor:
             taken += shares
 
     def _suggest_larger_allocation(self, job: Job) -> str:
-        """Return advice on how to get an allocation that has room for a job."""
+        """Return advice on how to get an allocation that is large enough for a job."""
         if self._planned is None:
             return "request more from sbatch or salloc, as with --exclusive --mem=0 --gpus-per-node=N"
         options = "--exclusive --mem=0 --gpus-per-node=N"
