@@ -305,11 +305,8 @@ def _describe_crawled(facts: _Facts) -> Iterator[str]:
         yield from _describe_domains(domains, is_sme=facts["is_sme"])
     else:
         yield "No domain is known for the sources outside section 2.1."
-    if (
-        tokens_without_domain := facts["tokens"]
-        - domains["tokens"]
-        - facts["domains_of_public_datasets"]["tokens"]
-    ):
+    public_tokens = facts["domains_of_public_datasets"]["tokens"]
+    if tokens_without_domain := facts["tokens"] - domains["tokens"] - public_tokens:
         share = _format_share(tokens_without_domain, facts["tokens"])
         yield f"No domain is known for {counted(tokens_without_domain, 'token')}, {share} of all."
 
