@@ -375,6 +375,22 @@ def test_smoke_test_of_a_map_runs_three_items_and_reports_the_one_that_fails():
     assert "exit code 1 from echo" in output
 
 
+@pytest.mark.not_quick
+def test_smoke_test_of_a_map_gets_the_variables_and_secrets_of_a_queued_job(monkeypatch):
+    for name in ("LISTED", "NAMED", "UNLISTED"):
+        monkeypatch.setenv(name, "shell")
+    Path("key").write_text("the value of the key")
+    Path("key").chmod(0o600)
+    Path("lab.yaml").write_text(
+        "name: lab\nenvironment: [LISTED]\nsecrets: {STORE_KEY: key, FAR_KEY: /nodes/key}\n"
+    )
+    Path("work.sh").write_text('echo "$LISTED,$NAMED,$UNLISTED,${#STORE_KEY}" >seen; test -n "$UNLISTED"')
+    output = smoke_test("--site", "lab.yaml", "NAMED=$NAMED bash work.sh {}", "1", command="map", code=1)
+    assert Path("seen").read_text() == "shell,shell,,20\n"
+    assert "only some of your shell's variables" in output
+    assert "FAR_KEY, whose files are not readable here" in output
+
+
 @pytest.mark.parametrize(
     ("existing", "chosen"), [("acdef", "abf"), ("abcdef", "adf"), ("abcef", "adf"), ("ac", "adf")]
 )

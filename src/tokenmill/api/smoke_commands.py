@@ -13,10 +13,13 @@ from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.mapping import MapRun, load_map, prepare_call, read_outcomes
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, output_of_function, print_warning, show_smoke_report
-from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, find_unexported, make_executor, site_of
 from tokenmill.api.smoke_guards import list_untouched_items, refuse_to_disturb_script
 from tokenmill.backends.stopping import interruptible
+from tokenmill.base.environment import variables
 from tokenmill.errors import ItemError
+from tokenmill.executors.sites.site import Site
+from tokenmill.executors.sites.user_settings import list_shell_secrets
 from tokenmill.mapping.command import CommandResult, ShellCommand
 from tokenmill.mapping.command_check import CommandCheck
 from tokenmill.smoke.commands import items, nodes
@@ -30,6 +33,10 @@ __all__: list[str] = []
 
 _NUM_SHOWN_LINES = 3
 _MAX_SHOWN_BYTES = 2000
+_WITHHELD_ADVICE = (
+    "as on the cluster, the command got only some of your shell's variables. If it needs another one, write "
+    "NAME=$NAME before the command, or list the name under `environment` in the site's file"
+)
 
 
 @dataclass(frozen=True)
@@ -111,9 +118,9 @@ class CommandTest:
         site = site_of(executor).for_job(resources)
 
         # Run them, and report the outcome of each.
-        folder = items.run_items(
-            recipe, run_url, site, self.seconds or items.MAX_ITEM_SECONDS, self._announce
-        )
+        withheld = _list_withheld_variables(site) if executor.queues else set()
+        seconds = self.seconds or items.MAX_ITEM_SECONDS
+        folder = items.run_items(recipe, run_url, site, seconds, self._announce, withheld)
         for index, outcome in enumerate(read_outcomes(test_run)):
             text = command.template.show(chosen_items[index])
             items.report_restart(report, folder, index, text)
@@ -129,6 +136,8 @@ class CommandTest:
                 )
 
         report.changes.append(f"{len(chosen_items)} of {len(map_run.items):,} items, on this machine")
+        if withheld and not report.has_passed:
+            report.warnings.append(_WITHHELD_ADVICE)
         if len(chosen_items) < len(map_run.items):
             report.not_shown.append("the other items")
         if resources.gpus:
@@ -138,6 +147,16 @@ class CommandTest:
     def _announce(self, line: str) -> None:
         if not (self.output.quiet or self.output.json):
             print_warning(f"smoke test: {line}")
+
+
+def _list_withheld_variables(site: Site) -> set[str]:
+    """Return the variables of this shell that a map's tasks do not get on the cluster.
+
+    A site's setup or container may set any variable. The test uses neither, so the shell stands in for them.
+    """
+    if site.setup or site.container:
+        return set()
+    return find_unexported(site, set(variables())) - set(list_shell_secrets(site))
 
 
 def _quote_result(outcome: tuple[object, ...], run_url: str) -> str:

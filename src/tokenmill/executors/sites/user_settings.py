@@ -64,6 +64,11 @@ def _is_secret(name: str, value: str) -> bool:
     return name in _TOKENS or bool(secrets.credentials_in(name, value))
 
 
+def list_shell_secrets(site: Site) -> list[str]:
+    """Return the names of this shell's variables that reach jobs as secrets."""
+    return [name for name, value in _read_shell_settings(site).items() if _is_secret(name, value)]
+
+
 def with_user_settings(site: Site) -> Site:
     """Return the site with the user's non-secret settings added to the variables that it passes on."""
     plain = [name for name, value in _read_shell_settings(site).items() if not _is_secret(name, value)]

@@ -5,7 +5,7 @@ Items that outlast the test's time limit are interrupted and restarted, as on a 
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from tokenmill.executors.sites.site import Site
@@ -50,14 +50,22 @@ def _find_missing_path(items: Sequence[Sequence[str]]) -> int | None:
 
 
 def run_items(
-    recipe: Recipe, run_url: str, site: Site, seconds: float, announce: Callable[[str], object]
+    recipe: Recipe,
+    run_url: str,
+    site: Site,
+    seconds: float,
+    announce: Callable[[str], object],
+    withheld: Collection[str],
 ) -> JobFolder:
-    """Run a map that has one item in each shard, with one restart if necessary. Return the job's folder."""
+    """Run a map that has one item in each shard, with one restart if necessary. Return the job's folder.
+
+    ``withheld`` names the variables of this process that the items do not get.
+    """
     job = recipe.jobs[0]
     num_tasks = min(job.resources.tasks or _MAX_TASKS, _MAX_TASKS, job.config["num_items"])
     resources = replace(job.resources, tasks=num_tasks, cpus=1)
     recipe = replace(recipe, jobs=(replace(job, resources=resources),))
-    cluster = nodes.SimulatedNodes(recipe, run_url, site, num_nodes=1)
+    cluster = nodes.SimulatedNodes(recipe, run_url, site, num_nodes=1, withheld=withheld)
     for stage in ("starting the items", "the time limit has come; restarting the unfinished items"):
         announce(f"{stage}, for at most {seconds:g} s")
         with cluster.start_job() as simulated_job:

@@ -15,10 +15,11 @@ import shlex
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from tokenmill import storage
 from tokenmill.base import system
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import LOOPBACK_SOCKETS, variables
@@ -29,6 +30,7 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.worker import EXIT_DONE, EXIT_STOPPED
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.secrets import merged as merge_secrets
 from tokenmill.smoke.commands.slurm_variables import SimulatedRequest, list_slurm_variables
 from tokenmill.smoke.report import SmokeReport
 
@@ -62,9 +64,17 @@ _TEST_VARIABLES = {
 def report_limits(report: SmokeReport, site: Site) -> None:
     """Add the things to a report that no simulated node can show."""
     if site.container:
-        report.not_shown.append("the site's container: the command ran with this machine's software")
+        report.not_shown.append("the site's container: the command had this shell's software and variables")
     elif site.setup:
-        report.not_shown.append("the site's setup, which did not run: the command had this shell's software")
+        report.not_shown.append(
+            "the site's setup, which did not run: the command had this shell's software and variables"
+        )
+    if unreadable := [
+        name for name, path in site.secrets.items() if not os.access(storage.absolute(path), os.R_OK)
+    ]:
+        report.not_shown.append(
+            f"the site's secrets {', '.join(unreadable)}, whose files are not readable here"
+        )
     report.not_shown.append(
         "that SLURM accepts the job, that its time and memory suffice, and that nodes see its files"
     )
@@ -73,17 +83,26 @@ def report_limits(report: SmokeReport, site: Site) -> None:
 class SimulatedNodes:
     """Starts the only job of a recipe on simulated nodes, in a new run folder.
 
+    The tasks get the site's secrets whose files are readable here, and the variables of this process except
+    those in ``withheld``.
+
     Attributes:
         folder: the job's folder.
     """
 
-    def __init__(self, recipe: Recipe, run_url: str, site: Site, num_nodes: int) -> None:
+    def __init__(
+        self, recipe: Recipe, run_url: str, site: Site, num_nodes: int, withheld: Collection[str] = ()
+    ) -> None:
+        secret_files = merge_secrets(recipe.secrets, site.secrets)
+        readable_files = {name: path for name, path in secret_files.items() if os.access(path, os.R_OK)}
+        recipe = replace(recipe, secrets=readable_files)
         graph = lay_out(recipe, run_url)
         prepare_run(recipe, run_url, graph, retry_failed=False, is_successor=False)
         self.folder = graph[recipe.jobs[0].name].folder
         self.folder.ensure_plan()
         self._site = site.for_job(self.folder.job.resources)
         self._num_nodes = num_nodes
+        self._withheld = withheld
         self._programs = Path(run_url, "slurm")
         self._last_job: SimulatedTasks | None = None
 
@@ -127,7 +146,11 @@ class SimulatedNodes:
 
     def _build_environment(self, request: SimulatedRequest, task: int) -> dict[str, str]:
         # The test may itself run in a SLURM job. A site's variable may refer to one that only nodes have.
-        inherited = {name: value for name, value in variables().items() if not name.startswith("SLURM")}
+        inherited = {
+            name: value
+            for name, value in variables().items()
+            if not name.startswith("SLURM") and name not in self._withheld
+        }
         site_variables = predict_variables(self._site.variables)
         known = {name: value for name, value in site_variables.items() if "${" not in value}
         environment = inherited | known | _TEST_VARIABLES | list_slurm_variables(request, task)
