@@ -125,6 +125,13 @@ def test_the_best_model_is_compared_with_the_second_best():
     assert "router@10. Its lead over the second best, router@20, is significant: +" in verdict
 
 
+def test_stored_answers_do_not_count_as_a_model_with_another_prompt():
+    results, comparison = compare(draw_models(200, 3, [0.1, 0.8]))
+    results["base"]["model"] = {"name": "guess", "column": "guess"}
+    results["router@10"]["model"] = {"prompt": {"system_prompt": "Route."}}
+    assert not any("prompts differ" in note for note in score_table.describe_comparison(results, comparison))
+
+
 @pytest.mark.parametrize(
     ("num_models", "width", "num_blocks", "num_compared_metrics"),
     [(2, 60, 2, 3), (21, 80, 1, 1), (21, 120, 1, 3)],

@@ -156,8 +156,10 @@ def describe_comparison(models: Models, comparison: Comparison) -> list[str]:
             f"Differences are paired by item, with {100 * comparison.confidence:g} % confidence intervals; "
             "* marks an interval that excludes 0."
         )
+    # Stored answers come from a column, and were not prompted here.
+    described_models = [result.get("model", {}) for result in models.values()]
     prompts = {
-        json.dumps(result.get("model", {}).get("prompt"), sort_keys=True) for result in models.values()
+        json.dumps(model.get("prompt"), sort_keys=True) for model in described_models if "column" not in model
     }
     if len(prompts) > 1:
         notes.append(
