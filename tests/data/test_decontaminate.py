@@ -177,6 +177,17 @@ def test_ngram_index_omits_allowlisted_ngrams_and_those_shared_by_many_items(
     assert judge(make_index(items, NgramIndexConfig(allowed="allowed"), allowed=allowed), form)[0] is None
 
 
+@pytest.mark.parametrize(("max_items", "is_warned"), [(10, True), (11, False), (0, False)])
+def test_index_warns_of_templated_items_that_keep_no_ngram(make_task, whole, tmp_path, max_items, is_warned):
+    template = "A train leaves at {} with 121 passengers, and 34 more get on. How many of the seats are free?"
+    questions = ["Too short.", ITEMS[0]["question"], *map(template.format, range(11))]
+    path = tmp_path / "trains.jsonl"
+    path.write_text("".join(json.dumps({"question": question}) + "\n" for question in questions))
+    task = make_task("items", items=whole(path))
+    run_index(NgramIndexConfig(max_items=max_items), task)
+    assert ("cannot find 11 of 13 items, such as item 3 of" in str(task.report.figures)) == is_warned
+
+
 def test_decontamination_job_drops_the_same_documents_as_a_naive_ngram_search(
     make_index: MakeIndex, make_task: MakeTask, whole: Whole, port_files: PortFiles, tmp_path: Path
 ) -> None:

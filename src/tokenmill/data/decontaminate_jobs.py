@@ -149,6 +149,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
 
     # Leave out the n-grams that too many items share, and those in the allowlist.
     ngrams, owners, num_common = _assign_owners(hashes, config.max_items)
+    _warn_of_unindexed_items(items, hashes[1:], ngrams, config, task)
     is_allowed = np.isin(ngrams, _allowed_ngrams(config, task))
     ngrams = ngrams[~is_allowed]
     owners = owners[~is_allowed]
@@ -182,6 +183,29 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
             f"find them. Use shorter n-grams with --set jobs.{task.job.name}.config.ngram_words=N."
         )
         task.report.note(f"Warnings of {task.job.name}", text, kind="warning")
+
+
+def _warn_of_unindexed_items(
+    items: list[IndexedItem],
+    item_hashes: list[Hashes],
+    kept_ngrams: Hashes,
+    config: NgramIndexConfig,
+    task: Task,
+) -> None:
+    """Warn of the items that ``max_items`` has left without any n-gram, as in a templated benchmark."""
+    lengths = np.array([len(hashes) for hashes in item_hashes], np.int64)
+    is_kept = np.isin(np.concatenate([np.empty(0, np.uint64), *item_hashes]), kept_ngrams)
+    num_kept = np.bincount(np.repeat(np.arange(len(items)), lengths)[is_kept], minlength=len(items))
+    unindexed = np.flatnonzero((lengths > 0) & (num_kept == 0))
+    if not len(unindexed):
+        return
+    first = items[int(unindexed[0])]
+    text = (
+        f"Decontamination cannot find {len(unindexed):,} of {len(items):,} items, such as item {first.id} of "
+        f"{first.task}. Each of their n-grams occurs in more than {config.max_items} items, where all "
+        f"numbers count as equal. To find them too, add --set jobs.{task.job.name}.config.max_items=0."
+    )
+    task.report.note(f"Templated items of {task.job.name}", text, kind="warning")
 
 
 def _assign_owners(
