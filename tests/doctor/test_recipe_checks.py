@@ -2,11 +2,14 @@
 
 import functools
 import json
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 from stage_programs import checking_on_cpu, wrong_paged_attention
+from tools.lib.alignment_jobs import write_model
 from tools.lib.tasks import new_task
 from typer.testing import CliRunner
 
@@ -15,9 +18,10 @@ from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.doctor import DoctorOptions, _make_recipe_executor
 from tokenmill.config import yaml_values
-from tokenmill.doctor.recipe import job
+from tokenmill.doctor.recipe import job, rank
 from tokenmill.doctor.recipe.planning import plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
+from tokenmill.models.presets import preset
 from tokenmill.recipes.loading import load_without_data
 from tokenmill.run_folder.graph import lay_out
 
@@ -92,6 +96,19 @@ def test_doctor_checks_a_fine_tuning_job_without_its_training_data(model, tmp_pa
     result = check(plan("sft", f"inputs.model={model}", *options)["sft"], tmp_path)
     [(subject, verdict)] = result.verdicts.items()
     assert (subject.partition("-")[0], verdict["outcome"]) == ("learning", "passed")
+
+
+@pytest.mark.not_quick
+@pytest.mark.slow_except("dpo-1-0")
+@pytest.mark.parametrize(("name", "num_stored", "depth"), [("dpo", 1, 0), ("sft", 0, 1)])
+def test_doctor_builds_only_the_mtp_layers_that_a_fine_tuning_trains(name, num_stored, depth, tmp_path):
+    write_model(tmp_path, replace(preset("test", 320), num_mtp_layers=num_stored))
+    options = [f"inputs.model={tmp_path}/model", f"inputs.tokenizer={tmp_path}/tokenizer.json"]
+    options += ["jobs.examples.config.max_tokens=16", f"jobs.{name}.config.mtp_depth={depth}"]
+    with mock.patch.object(rank, "_run_batch", wraps=rank._run_batch) as run_batch:
+        result = check(plan(name, *options)[name], tmp_path / "run")
+    assert [len(call.args[0].chunks[0].mtp) for call in run_batch.call_args_list] == [depth]
+    assert [verdict["outcome"] for verdict in result.verdicts.values()] == ["passed"]
 
 
 @pytest.mark.not_quick

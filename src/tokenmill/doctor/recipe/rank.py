@@ -116,9 +116,10 @@ def _check_alignment(job: AlignmentJob, models: Mapping[str, TransformerConfig],
             options = replace(options, microbatch_tokens=setup.microbatch_tokens, parallel=setup.parallel)
         checks = open_checks(options, task, world, fit)
         work = options.work(models.keys())
-        # Build and check the job's models one at a time.
+        # Build and check the job's models one at a time. They have only the MTP layers that the job trains.
         for model_spec in work.models:
-            model = _build_model(model_spec, models[model_spec.input], options, world)
+            sizes = replace(models[model_spec.input], num_mtp_layers=work.mtp_depth)
+            model = _build_model(model_spec, sizes, options, world)
             model.checks = checks
             # A job that samples from its first model also checks that model's inference engine.
             if work.sampled and model_spec is work.models[0]:
