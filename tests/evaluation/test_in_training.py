@@ -237,3 +237,15 @@ def test_invalid_evaluation_inputs_are_reported_before_training_starts(
     with pytest.raises(ConfigError, match="out of range"):
         learn(0, trained_model, str(tmp_path), inputs, config)
     assert not (tmp_path / "progress").exists()
+
+
+@pytest.mark.slow
+def test_in_training_evaluation_of_a_model_with_mtp_layers_matches_checkpoint_scores(
+    trained_model: TrainedModel, inputs: Inputs, tmp_path: Path
+) -> None:
+    with forcing_checks():
+        learn(0, trained_model, str(tmp_path), inputs, replace(CONFIG, trainer=replace(TRAINER, mtp_depth=1)))
+    details = tmp_path / "progress/details/step-000006.jsonl"
+    torch.testing.assert_close(
+        logprobs(details), evaluated(trained_model, inputs, tmp_path, 6), atol=1e-4, rtol=0
+    )

@@ -23,14 +23,18 @@ from tools.lib import alignment_jobs as jobs
 from training_programs import changed, write_tokens
 from training_runs import one, two
 
+import tokenmill
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import read_index
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
+from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.mtp_weights import read_folder_mtp, with_mtp, without_mtp
+from tokenmill.models.origins import model_at
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
@@ -38,6 +42,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.planning.checks import check_training
 
 pytestmark = pytest.mark.not_quick
 
@@ -409,3 +414,81 @@ def test_tiny_model_of_a_smoke_test_carries_a_block_like_the_real_one(published,
     assert count_mtp_layers(open_model(tiny).state) == 1
     export(tmp_path / "out", tiny)
     load_in_transformers(tmp_path / "out")
+
+
+def origin_of(folder):
+    return InputOrigin(files=lambda: {file.name: str(file) for file in folder.iterdir()})
+
+
+@pytest.mark.parametrize("name", ["one-file", "shards", "carried"])
+def test_plan_refuses_to_train_fewer_mtp_layers_than_the_model_carries(name, tmp_path):
+    model = jobs.write_model(tmp_path, replace(preset("test", 320), num_mtp_layers=2))
+    folder = tmp_path / name
+    if name == "carried":
+        source = without_mtp(open_model(model))
+        weights = [(f"model.{name}", value) for name, value in source.tensors().items()]
+        write_checkpoint(str(folder), weights, source.state, 10**9, carried_from=source)
+        (tmp_path / "tokenizer.json").rename(folder / "tokenizer.json")
+    else:
+        export(folder, model, file_bytes=50_000 if name == "shards" else 10**9)
+        assert (folder / "model.safetensors").exists() == (name == "one-file")
+
+    origins = {"checkpoint": origin_of(folder)}
+    request = EstimateRequest(num_tasks=1, hardware=load_hardware("h100"), origins=origins)
+    with pytest.raises(ConfigError, match="--mtp-depth 2"):
+        check_training(changed(model=None, mtp_depth=1), request)
+    jobs.write_rows(tmp_path / "rows.jsonl", jobs.ROWS)
+    options = {"model": folder, "data": tmp_path / "rows.jsonl", "chat_template": "plain"}
+    with pytest.raises(ConfigError, match="--mtp-depth 2"):
+        tokenmill.run("sft", tmp_path / "run", executor="dry-run", quiet=True, mtp_depth=1, **options)
+
+
+def test_plan_counts_no_block_that_only_the_config_declares(tmp_path):
+    export(tmp_path / "out", jobs.write_model(tmp_path))
+    content = read_config(tmp_path / "out") | {"num_nextn_predict_layers": 2}
+    write_folder(tmp_path / "out", read_tensors(tmp_path / "out"), content)
+    assert model_at(origin_of(tmp_path / "out")).num_mtp_layers == 0
+
+
+@pytest.mark.slow
+def test_reinforcement_learning_keeps_the_carried_tensors(published, tmp_path):
+    untrained = published("glm")
+    model = run_import(tmp_path)
+    rows = jobs.write_rows(tmp_path / "rows.jsonl", jobs.ROWS[:6])
+    options = {"kind": "prompts", "chat_template": "plain", "heldout_share": 0.0}
+    inputs = model | jobs.run_job("prepare", options, tmp_path / "prompts", rows=rows, **model)
+    config = {"method": "grpo", "num_steps": 1, "batch_size": 4, "num_samples": 2, "max_new_tokens": 3}
+    tuned = jobs.run_job("on_policy", config | {"rewards": [jobs.VOWELS]}, tmp_path / "rl", **inputs)
+    export(tmp_path / "out", inputs | tuned)
+    assert_same_bits(select_untrained(read_tensors(tmp_path / "out")), untrained)
+
+
+@pytest.mark.slow
+def test_gptq_keeps_the_block_and_its_export_says_that_it_leaves_it_out(tmp_path):
+    model = jobs.write_model(tmp_path, replace(preset("micro", 320), num_layers=NUM_LAYERS, num_mtp_layers=1))
+    tokenizer = load_tokenizer(model["tokenizer"])
+    tokens = write_tokens(tmp_path / "a.tokens", seed=0, vocab_size=tokenizer.vocab_size)
+    source = open_model(model)
+    weights = [(f"model.{name}", value) for name, value in source.tensors().items()]
+    write_checkpoint(str(tmp_path / "bare"), weights, replace(source.state, extra={}), 10**9)
+    inputs = {"checkpoint": jobs.files(tmp_path / "bare"), "tokens": jobs.files(Path(tokens))}
+    config = {"num_sequences": 2, "seq_len": 8, "rounding": "nearest"}
+    rounded = jobs.run_job("tokenmill.inference.quantization.gptq.run", config, tmp_path / "gptq", **inputs)
+    assert_same_bits(with_mtp(open_model(rounded)).tensors("model.mtp."), source.tensors("model.mtp."))
+    warnings = export(tmp_path / "out", model | rounded, dtype="gptq").warnings
+    assert any("An export in gptq leaves out the multi-token prediction" in text for text in warnings)
+
+
+@pytest.mark.slow_except("qwen-128")
+@pytest.mark.parametrize(("case", "context_len"), [("qwen", 0), ("qwen", 128), ("deepseek", 128)])
+def test_yarn_without_an_original_length_is_exported_with_the_carried_tensors(
+    case, context_len, published, tmp_path
+):
+    untrained = published(case)
+    content = read_config(tmp_path / "published")
+    content.get("text_config", content)["rope_parameters"].update(rope_type="yarn", factor=4.0)
+    write_folder(tmp_path / "published", read_tensors(tmp_path / "published"), content)
+    assert not export(tmp_path / "out", run_import(tmp_path), context_len=context_len).warnings
+    assert_same_bits(select_untrained(read_tensors(tmp_path / "out")), untrained)
+    exported, original = (load_in_transformers(tmp_path / name) for name in ("out", "published"))
+    torch.testing.assert_close(exported(IDS).logits, original(IDS).logits)

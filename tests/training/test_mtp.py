@@ -24,7 +24,7 @@ from tokenmill.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.config import allowed_code
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.inference.loading import folder_of
 from tokenmill.inputs.named_files import load_hardware
 from tokenmill.kernels.cross_entropy import IGNORED
@@ -275,3 +275,13 @@ def test_new_mtp_layers_have_the_initial_values_of_a_new_model(tmp_path):
 def test_plan_refuses_mtp_options_that_cannot_work(options, message):
     with pytest.raises(ConfigError, match=message):
         check_training(changed(**options), EstimateRequest(num_tasks=1, hardware=load_hardware("h100")))
+
+
+def test_plan_of_a_run_with_a_time_budget_checks_the_mtp_options():
+    origins = {"size": InputOrigin(job="size")}
+    request = EstimateRequest(num_tasks=1, hardware=load_hardware("h100"), origins=origins)
+    for depth in (0, 1):
+        warnings = check_training(changed(mtp_depth=depth), request).warnings
+        assert sum("more time and memory than its budget" in warning for warning in warnings) == depth
+    with pytest.raises(ConfigError, match="multi-token prediction is off"):
+        check_training(changed(mtp_weight=0.3), request)

@@ -58,6 +58,8 @@ class KnownModel:
     """Whether the model was published with 16-bit weights, which its import keeps on disk."""
     has_mappable_weights: bool = False
     """Whether an import can use the model's matrices where they are, without copying them."""
+    num_mtp_layers: int = 0
+    """The number of layers for multi-token prediction that the model is known to have, even if carried."""
 
     @property
     def config(self) -> TransformerConfig | None:
@@ -88,10 +90,16 @@ def _find_model(origin: InputOrigin, implementation: str = "auto") -> KnownModel
     if source and (has_adapter or origin.role.name == "import"):
         model = _find_model(source, origin.option("implementation", "auto"))
         if model and has_adapter:  # the adapter may bring its own tokenizer, and merged matrices are float32
-            model = KnownModel(where=model.where, sizes=model.sizes, seq_len=model.seq_len)
+            model = KnownModel(
+                where=model.where,
+                sizes=model.sizes,
+                seq_len=model.seq_len,
+                num_mtp_layers=model.num_mtp_layers,
+            )
         return model
     if origin.role.name == "pretraining":
-        return _predict_trained(origin)
+        trained = _predict_trained(origin)
+        return replace(trained, num_mtp_layers=trained.sizes.get("num_mtp_layers") or trained.num_mtp_layers)
 
     # Any other job passes its source's model on, with the changes that its role makes.
     model = model_at(source)
@@ -111,13 +119,20 @@ def _predict_derived(origin: InputOrigin, model: KnownModel) -> KnownModel:
         sizes = {key: value for key, value in model.sizes.items() if key != "num_mtp_layers"}
         if depth := origin.option("mtp_depth", 0):
             sizes["num_mtp_layers"] = depth
+            model = replace(model, num_mtp_layers=depth)
         return replace(model, sizes=sizes, tokenizer=tokenizer, has_new_tokens=False)
     if role == "average":
         # Without ``config_from``, an average takes its context length from whichever model was trained
         # longest, which is not known yet.
         is_seq_len_known = origin.option("config_from", "") or len(origin.inputs) == 1
         seq_len = model.seq_len if is_seq_len_known else 0
-        return KnownModel(where=model.where, sizes=model.sizes, tokenizer=model.tokenizer, seq_len=seq_len)
+        return KnownModel(
+            where=model.where,
+            sizes=model.sizes,
+            tokenizer=model.tokenizer,
+            seq_len=seq_len,
+            num_mtp_layers=model.num_mtp_layers,
+        )
     if role == "new_tokens":
         sizes = dict(model.sizes)
         if "vocab_size" in sizes:
@@ -186,6 +201,7 @@ def _read_files(
         has_new_tokens=summary.has_new_tokens,
         has_16_bit_weights=has_16_bit_weights(stored),
         has_mappable_weights=has_mappable_weights(stored),
+        num_mtp_layers=summary.num_mtp_layers,
     )
 
 
@@ -214,7 +230,13 @@ def _predict_trained(origin: InputOrigin) -> KnownModel:
         base = model_at(origin.inputs["checkpoint"]) or KnownModel(where="")
         sizes = plain(continued_model(base.config, base.seq_len, origin.options)) if base.config else {}
         context_len = max(seq_len, base.seq_len) if base.seq_len else 0
-        return KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=context_len)
+        return KnownModel(
+            where=where,
+            sizes=sizes,
+            tokenizer=tokenizer,
+            seq_len=context_len,
+            num_mtp_layers=base.num_mtp_layers,
+        )
 
     model = KnownModel(
         where=where, sizes=_predict_sizes(origin, tokenizer), tokenizer=tokenizer, seq_len=seq_len

@@ -13,25 +13,27 @@ import importlib.util
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.checkpoint.index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
 from tokenmill.config.values import plain
-from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
+from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, TokenmillError
 from tokenmill.listing.input_files import InputFile
+from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.huggingface.family_table import FAMILIES
+from tokenmill.models.huggingface.mtp_layouts import count_declared_blocks, find_depths
 from tokenmill.models.huggingface.value_types import check_layout
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.storage.git_lfs import refuse_pointer_file
-from tokenmill.storage.model_files import choose_weights, read_weight_map
+from tokenmill.storage.model_files import LAYOUTS, choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -53,6 +55,8 @@ _WEIGHT_SUFFIXES = (".safetensors", ".bin")
 _GGUF_HEAD_BYTES = 4096
 _GGUF_ARCHITECTURE = re.compile(rb"general\.architecture\x08\0{3}(.)\0{7}(?=.{64})", re.DOTALL)
 """Matches the architecture's key, string type and length in a GGUF header, with 64 bytes after them."""
+_MAX_HEADER_BYTES = 100_000_000
+"""The limit that the safetensors format sets on the header of a file."""
 _COMMON_SIZES = {"vocab_size": "vocab_size", "hidden_size": "hidden_size", "num_layers": "num_hidden_layers"}
 """Maps fields of ``TransformerConfig`` to the keys that most config.json files use for them."""
 
@@ -114,6 +118,8 @@ class ModelSummary:
     """The digest of the tokenizer's mapping of ids to tokens, if the checkpoint records it."""
     tuning: Tuning = field(default_factory=Tuning, compare=False)
     """A checkpoint's record of its fine-tuning runs."""
+    num_mtp_layers: int = 0
+    """The number of layers for multi-token prediction in the files. ``sizes`` lacks the carried ones."""
 
 
 def find_model(files: Mapping[str, str]) -> StoredModel | None:
@@ -284,7 +290,7 @@ def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary
         VersionError: another version of tokenmill wrote the checkpoint.
     """
     if model.kind == "huggingface":
-        return _read_huggingface(model.url, implementation)
+        return replace(_read_huggingface(model.url, implementation), num_mtp_layers=_count_mtp_blocks(model))
     if model.kind == "gguf":
         file = _open_gguf(model)
         return _read_gguf(file) if file else ModelSummary()
@@ -296,6 +302,7 @@ def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary
         vocabulary_sha256=state.extra.get("vocabulary_sha256", ""),
         has_new_tokens=NEW_TOKENS_KEY in state.extra,
         tuning=Tuning.from_extra(state.extra),
+        num_mtp_layers=count_mtp_layers(state),
     )
 
 
@@ -341,6 +348,33 @@ def _read_huggingface(url: str, implementation: str) -> ModelSummary:
     except (FormatError, ConfigError, MissingExtraError):  # the import explains what it does not support
         return _read_common_keys(content)
     return ModelSummary(sizes=plain(sizes), seq_len=seq_len)
+
+
+def _count_mtp_blocks(model: StoredModel) -> int:
+    """Return the number of MTP blocks in a Hugging Face folder, or 0 if its tensor names cannot be read.
+
+    The names decide, since transformers saves a model without the blocks that its config still declares.
+    """
+    content = read_hf_config(model.url)
+    if not count_declared_blocks(content):
+        return 0
+    with contextlib.suppress(TokenmillError, ValueError):  # the import reports a damaged file
+        return len(set(find_depths(_read_tensor_names(model), content).values()))
+    return 0
+
+
+def _read_tensor_names(model: StoredModel) -> list[str]:
+    """Return the names of the tensors in a folder's safetensors files, without reading any weights."""
+    index_url, single_url = map(model.files.get, LAYOUTS[0])
+    if index_url:
+        return list(read_weight_map(storage.read_json(index_url), index_url))
+    if not single_url:
+        return []
+    # The file starts with the length of its JSON header, in 8 bytes.
+    header_bytes = int.from_bytes(storage.read_range(single_url, 0, 8).data, "little")
+    if header_bytes > _MAX_HEADER_BYTES:
+        return []
+    return list(json.loads(storage.read_range(single_url, 8, header_bytes).data))
 
 
 def _read_common_keys(content: Mapping[str, Any]) -> ModelSummary:

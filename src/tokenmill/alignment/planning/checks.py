@@ -84,9 +84,11 @@ def _check_mtp(config: object, request: EstimateRequest) -> None:
     """Reject multi-token prediction for a model that cannot have it, or that has more MTP layers."""
     if not isinstance(config, OfflineConfig) or not config.mtp_depth:
         return
-    if sizes := config_at(request.origins.get("checkpoint")):
-        with naming_job(request.job):
-            check_mtp_depth(sizes.num_mtp_layers, config.mtp_depth, where="mtp_depth")
+    origin = request.origins.get("checkpoint")
+    with naming_job(request.job):
+        if model := model_at(origin):
+            check_mtp_depth(model.num_mtp_layers, config.mtp_depth, where="mtp_depth")
+        if sizes := config_at(origin):
             replace(sizes, num_mtp_layers=config.mtp_depth)  # the new config checks itself
 
 

@@ -121,7 +121,8 @@ class CarriedExport:
         where = self._checkpoint.url
         if family_of(self._config) != decoder_config(self._carried.config, where=where)["model_type"]:
             return False
-        content = self.describe(write_config(self._config, seq_len=1, dtype="float32"))
+        seq_len = self._checkpoint.state.context_len or 1
+        content = self.describe(write_config(self._config, seq_len=seq_len, dtype="float32"))
         try:
             restored, _ = read_config(decoder_config(content, where=where), where=where)
         except (ConfigError, FormatError):
@@ -228,7 +229,9 @@ def _describe_multimodal(
     before = write_config(imported, seq_len=seq_len, dtype=text_model["dtype"])
     changed_keys = {key for key in {*before, *text_model} if before.get(key) != text_model.get(key)}
     rope_keys = {key for key in text_model if key.startswith("rope_") or key == "partial_rotary_factor"}
-    if changed_keys & rope_keys:  # these keys repeat each other, so they change together
+    # A RoPE scaling that states no original length takes it from the context length, which may have changed.
+    affects_scaling = imported.rope_scaling != "none" and "max_position_embeddings" in changed_keys
+    if affects_scaling or changed_keys & rope_keys:  # these keys repeat each other, so they change together
         changed_keys |= rope_keys
     changes = {key: text_model.get(key) for key in sorted(changed_keys)}
     changes["tie_word_embeddings"] = text_model["tie_word_embeddings"]

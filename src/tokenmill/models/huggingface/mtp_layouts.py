@@ -137,14 +137,19 @@ def count_decoder_blocks(content: Mapping[str, Any]) -> int:
     return count if isinstance(count, int) else 0
 
 
+def count_declared_blocks(content: Mapping[str, Any]) -> int:
+    """Return the number of MTP blocks that a ``config.json`` declares."""
+    counts = [text_part_of(content).get(key) for key in COUNT_KEYS]
+    return max((count for count in counts if isinstance(count, int)), default=0)
+
+
 def find_depths(names: Iterable[str], content: Mapping[str, Any]) -> dict[str, int]:
     """Return the depth of each MTP tensor among the tensors of a folder, by the tensor's name.
 
     A block after the decoder's last one is an MTP block only if ``content``, the ``config.json``, declares
     it. A tensor that all depths share has the depth 0.
     """
-    counts = [text_part_of(content).get(key) for key in COUNT_KEYS]
-    num_declared = max((count for count in counts if isinstance(count, int)), default=0)
+    num_declared = count_declared_blocks(content)
     first_layer = count_decoder_blocks(content)
     depths = {}
     for name in names:

@@ -14,7 +14,13 @@ from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
-from tokenmill.models.continued import changed_model, check_tensors, describe_changes, refuse_state_of_weights
+from tokenmill.models.continued import (
+    changed_model,
+    check_mtp_depth,
+    check_tensors,
+    describe_changes,
+    refuse_state_of_weights,
+)
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.router_losses import describe_unbalanced
@@ -27,6 +33,7 @@ from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.tokens.origins import Vocabulary, check_same, describe_stated_names, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.custom.trial import measure_losses
+from tokenmill.training.mtp_options import check_mtp_weight
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
 from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.planning.duration import describe_unused_budget
@@ -150,6 +157,9 @@ def check_training(
         warnings += _describe_chosen_rate(config, prefix) + _describe_unbudgeted_mtp(config)
         layers = {name: values for name, values in (config.model_changes or {}).items() if name in BASES}
         model = config.model or changed_model(PRESETS[TrainerConfig.preset], {"model_changes": layers})
+        if not has_checkpoint:  # otherwise the checkpoint may have MTP layers
+            depth = (config.model_changes or {}).get("num_mtp_layers") or model.num_mtp_layers
+            check_mtp_weight(config.mtp_weight, depth if config.mtp_depth is None else config.mtp_depth)
         return Findings(warnings=warnings + _check_custom_layers(config, model))
 
     # 4. Compare the model with that of the checkpoint, as far as the latter is known.
@@ -344,6 +354,7 @@ def _check_changes(
 ) -> tuple[str, ...]:
     """Reject model changes that the checkpoint's tensors do not fit, and warn about any other changes."""
     assert start.config is not None
+    check_mtp_depth(start.num_mtp_layers, model.num_mtp_layers, where=start.where)
     check_tensors(start.config, model, drop_layers=config.drop_layers, where=start.where, prefix=prefix)
     changes = describe_changes(start.config, model)
     if changes and config.start == "state":
