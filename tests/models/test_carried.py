@@ -443,6 +443,20 @@ def test_plan_refuses_to_train_fewer_mtp_layers_than_the_model_carries(name, tmp
         tokenmill.run("sft", tmp_path / "run", executor="dry-run", quiet=True, mtp_depth=1, **options)
 
 
+@pytest.mark.not_quick
+@pytest.mark.parametrize("num_stored", [0, 1])
+def test_plan_of_sft_warns_of_new_mtp_layers_and_the_card_names_trained_ones(num_stored, tmp_path, capsys):
+    model = jobs.write_model(tmp_path, replace(preset("test", 320), num_mtp_layers=num_stored))
+    export(tmp_path / "out", model)
+    card = (tmp_path / "out" / "README.md").read_text()
+    assert ("multi-token prediction" in card) == bool(num_stored)
+
+    jobs.write_rows(tmp_path / "rows.jsonl", jobs.ROWS)
+    options = {"model": tmp_path / "out", "data": tmp_path / "rows.jsonl", "chat_template": "plain"}
+    tokenmill.run("sft", tmp_path / "run", executor="dry-run", quiet=True, mtp_depth=1, **options)
+    assert ("initialized randomly" in capsys.readouterr().err) == (not num_stored)
+
+
 def test_plan_counts_no_block_that_only_the_config_declares(tmp_path):
     export(tmp_path / "out", jobs.write_model(tmp_path))
     content = read_config(tmp_path / "out") | {"num_nextn_predict_layers": 2}

@@ -9,7 +9,7 @@ from tokenmill.alignment.configs import ModelOptions, OfflineConfig, TuningConfi
 from tokenmill.alignment.examples import tokenizer_sha256_of
 from tokenmill.alignment.reinforcement.reward_trial import read_rows_at, try_rewards
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
-from tokenmill.models.continued import check_mtp_depth
+from tokenmill.models.continued import check_mtp_depth, describe_new_mtp
 from tokenmill.models.origins import check_ids, config_at, model_at, naming_job
 from tokenmill.tokens.origins import Vocabulary, check_same, tokenizer_at
 from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY
@@ -31,14 +31,14 @@ def check_alignment(config: object, request: EstimateRequest) -> Findings:
         InputError: the job's rewards cannot read the first rows.
     """
     _check_whole_models(config, request)
-    _check_mtp(config, request)
+    mtp_warnings = _check_mtp(config, request)
     examples = request.origins.get("examples")
     if examples and examples.role.name == "examples" and examples.option("max_prompt_tokens", 0):
         check_cut_prompts(config, request.job)
     with naming_job(request.job):
         try_rewards(config, read_rows_at(examples), is_plan=True)
     warnings = [*_check_lora(config, request), *_check_rules(config, request), *_check_batch(config)]
-    warnings += _check_generation_blocks(examples) + _check_reference_experts(config, examples)
+    warnings += _check_generation_blocks(examples) + _check_reference_experts(config, examples) + mtp_warnings
     with naming_job(request.job):
         warnings += check_optimizer(config.optimizer) if isinstance(config, TuningConfig) else ()
     # Compare the job's tokenizer with those that its models and examples were made with.
@@ -80,16 +80,23 @@ def _check_whole_models(config: object, request: EstimateRequest) -> None:
                 check(config.parallel, sizes, seq_len=1, num_microbatches=())
 
 
-def _check_mtp(config: object, request: EstimateRequest) -> None:
-    """Reject multi-token prediction for a model that cannot have it, or that has more MTP layers."""
+def _check_mtp(config: object, request: EstimateRequest) -> list[str]:
+    """Reject multi-token prediction for a model that cannot have it, or that has more MTP layers.
+
+    Returns a warning if the job will add MTP layers to the model.
+    """
     if not isinstance(config, OfflineConfig) or not config.mtp_depth:
-        return
+        return []
     origin = request.origins.get("checkpoint")
+    model = model_at(origin)
+    sizes = config_at(origin)
     with naming_job(request.job):
-        if model := model_at(origin):
+        if model:
             check_mtp_depth(model.num_mtp_layers, config.mtp_depth, where="mtp_depth")
-        if sizes := config_at(origin):
+        if sizes:
             replace(sizes, num_mtp_layers=config.mtp_depth)  # the new config checks itself
+    new_layers = describe_new_mtp(model.num_mtp_layers, config.mtp_depth) if model and sizes else ""
+    return [new_layers] if new_layers else []
 
 
 def _check_batch(config: object) -> list[str]:

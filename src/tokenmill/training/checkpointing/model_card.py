@@ -73,8 +73,12 @@ def build_card(summary: str, usage: str, metadata: Mapping[str, Any], tuning: Tu
 
 def describe_size(state: State, seq_len: int) -> str:
     """Return the first sentence of a full model's card, with its parameter count and context length."""
-    millions = TransformerConfig(**state.model).num_parameters / 1e6
-    return f"A language model of {millions:,.1f} million parameters that reads up to {seq_len:,} tokens."
+    config = TransformerConfig(**state.model)
+    millions = (config.num_parameters - config.num_mtp_parameters) / 1e6  # as transformers counts them
+    summary = f"A language model of {millions:,.1f} million parameters that reads up to {seq_len:,} tokens."
+    if config.num_mtp_layers:
+        summary += " It was trained with layers for multi-token prediction, which transformers does not load."
+    return summary
 
 
 def describe_use(*, is_chat: bool) -> str:
