@@ -391,6 +391,17 @@ def test_smoke_test_of_a_map_gets_the_variables_and_secrets_of_a_queued_job(monk
     assert "FAR_KEY, whose files are not readable here" in output
 
 
+@pytest.mark.not_quick
+def test_smoke_test_of_a_map_redacts_secrets_in_the_output_of_a_successful_command():
+    Path("key").write_text("the value of the key")
+    Path("key").chmod(0o600)
+    Path("lab.yaml").write_text("name: lab\nsecrets: {STORE_KEY: key}\n")
+    Path("work.sh").write_text('echo "using $STORE_KEY"')
+    output = smoke_test("--site", "lab.yaml", "bash work.sh {}", "1", command="map")
+    assert "using ***" in output
+    assert "the value of the key" not in output
+
+
 @pytest.mark.parametrize(
     ("existing", "chosen"), [("acdef", "abf"), ("abcdef", "adf"), ("abcef", "adf"), ("ac", "adf")]
 )

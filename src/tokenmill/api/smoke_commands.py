@@ -13,7 +13,7 @@ from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.mapping import MapRun, load_map, prepare_call, read_outcomes
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, output_of_function, print_warning, show_smoke_report
-from tokenmill.api.placement import PlacementOptions, find_unexported, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, find_unexported, make_executor, redactor_of, site_of
 from tokenmill.api.smoke_guards import list_untouched_items, refuse_to_disturb_script
 from tokenmill.backends.stopping import interruptible
 from tokenmill.base.environment import variables
@@ -32,10 +32,11 @@ from tokenmill.smoke.scratch import scratch_folder
 __all__: list[str] = []
 
 _NUM_SHOWN_LINES = 3
-_MAX_SHOWN_BYTES = 2000
+_MAX_SHOWN_CHARACTERS = 2000
 _WITHHELD_ADVICE = (
     "as on the cluster, the command got only some of your shell's variables. If it needs another one, write "
-    "NAME=$NAME before the command, or list the name under `environment` in the site's file"
+    "NAME=$NAME before the command, or list the name under `environment` in the site's file. A secret "
+    "belongs under `secrets`"
 )
 
 
@@ -160,7 +161,9 @@ def _list_withheld_variables(site: Site) -> set[str]:
 
 
 def _quote_result(outcome: tuple[object, ...], run_url: str) -> str:
-    """Return the first lines of a successful command's output."""
+    """Return the first lines of a successful command's output, with secrets redacted."""
     blocks = CommandResult._make(outcome).read_stdout(run_url)
-    beginning = next(filter(None, blocks), b"")[:_MAX_SHOWN_BYTES]
-    return quote_lines(list_lines(beginning.decode(errors="replace"))[:_NUM_SHOWN_LINES])
+    first_block = next(filter(None, blocks), b"").decode(errors="replace")
+    # Redact before cutting, because half of a secret would not be recognized.
+    beginning = redactor_of(run_url).text(first_block)[:_MAX_SHOWN_CHARACTERS]
+    return quote_lines(list_lines(beginning)[:_NUM_SHOWN_LINES])
