@@ -188,6 +188,14 @@ def test_index_warns_of_templated_items_that_keep_no_ngram(make_task, whole, tmp
     assert ("cannot find 11 of 13 items, such as item 3 of" in str(task.report.figures)) == is_warned
 
 
+def test_index_of_only_templated_items_fails_with_advice_on_max_items(make_task, whole, tmp_path):
+    template = "A train leaves at {} with 121 passengers, and 34 more get on. How many of the seats are free?"
+    path = tmp_path / "trains.jsonl"
+    path.write_text("".join(json.dumps({"question": template.format(hour)}) + "\n" for hour in range(11)))
+    with pytest.raises(InputError, match="max_items=0"):
+        run_index(NgramIndexConfig(), make_task("items", items=whole(path)))
+
+
 def test_decontamination_job_drops_the_same_documents_as_a_naive_ngram_search(
     make_index: MakeIndex, make_task: MakeTask, whole: Whole, port_files: PortFiles, tmp_path: Path
 ) -> None:

@@ -129,7 +129,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
 
     Raises:
         ConfigError: ``ngram_words`` is below 1, a file matches no evaluation set, or an item lacks a field.
-        InputError: a file cannot be read, or no item has an n-gram.
+        InputError: a file cannot be read, or no n-gram is left for the index.
     """
     if config.ngram_words < 1:
         raise ConfigError(
@@ -153,6 +153,12 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
     is_allowed = np.isin(ngrams, _allowed_ngrams(config, task))
     ngrams = ngrams[~is_allowed]
     owners = owners[~is_allowed]
+    if not len(ngrams) and num_common and not config.allow_empty:
+        raise InputError(
+            f"no n-gram is left to search for, since those in more than {config.max_items} items are ignored",
+            where=task.job.name,
+            fix=f"--set jobs.{task.job.name}.config.max_items=0",
+        )
     if not len(ngrams) and task.inputs(config.items) and not config.allow_empty:
         raise InputError(
             "no item of the evaluation sets is long enough to form an n-gram",
