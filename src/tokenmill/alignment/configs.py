@@ -485,7 +485,7 @@ class OfflineConfig(TuningConfig):
     mtp_depth: int = fixed(added(0))
     """Number of layers for multi-token prediction (MTP) that SFT trains along with the model.
 
-    Layers that the model lacks are initialised randomly. With 0, the model's MTP layers stay unchanged.
+    Layers that the model lacks are initialized randomly. With 0, the model's MTP layers stay unchanged.
     """
     mtp_weight: float = added(MTP_WEIGHT)
     """Weight of the MTP loss, which is the mean cross-entropy of the depths on the scored tokens.

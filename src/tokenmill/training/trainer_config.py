@@ -153,7 +153,7 @@ class TrainerConfig(LoopOptions):
     """Number of layers for multi-token prediction (MTP), each of which predicts one token further ahead.
 
     None keeps the model's ``num_mtp_layers``, so a run that starts from a checkpoint trains MTP if the
-    checkpoint's run did. Layers that the checkpoint lacks are initialised randomly. 0 turns MTP off.
+    checkpoint's run did. Layers that the checkpoint lacks are initialized randomly. 0 turns MTP off.
     """
     mtp_weight: float = added(MTP_WEIGHT)
     """Weight of the MTP loss, which is the mean cross-entropy of the depths.
