@@ -239,7 +239,7 @@ def test_invalid_evaluation_inputs_are_reported_before_training_starts(
     assert not (tmp_path / "progress").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.not_quick
 def test_in_training_evaluation_of_a_model_with_mtp_layers_matches_checkpoint_scores(
     trained_model: TrainedModel, inputs: Inputs, tmp_path: Path
 ) -> None:
