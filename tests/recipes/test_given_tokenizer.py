@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -87,6 +88,20 @@ def test_every_recipe_that_trains_a_tokenizer_accepts_an_existing_tokenizer(
         for each in ((name, [f"inputs.{job}=[]"]), (str(tmp_path / "without.yaml"), []))
     ]
     assert identities[0] == identities[1]
+
+
+def test_plan_names_a_slow_tokenizer_and_the_reason(files: Path, tmp_path: Path) -> None:
+    def plan(tokenizer: Path) -> str:
+        flags = [f"--data={files}/text.jsonl", f"--tokenizer={tokenizer}", f"--run-dir={tmp_path}/run"]
+        result = CliRunner().invoke(app, ["plan", "tokens", "--executor=local", *flags])
+        assert result.exit_code == 0, result.output
+        return " ".join(result.output.split())
+
+    shutil.copytree(files / "model", tmp_path / "slow")
+    content = json.loads((files / "model/tokenizer.json").read_text()) | {"normalizer": {"type": "NFKC"}}
+    (tmp_path / "slow/tokenizer.json").write_text(json.dumps(content))
+    assert re.search("the tokenizer of .* is slow, .*NFKC", plan(tmp_path / "slow"))
+    assert "is slow" not in plan(files / "model")
 
 
 def test_tokens_recipe_encodes_shards_with_the_given_tokenizer(files: Path, tmp_path: Path) -> None:

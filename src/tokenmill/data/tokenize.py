@@ -35,7 +35,7 @@ from tokenmill.data.vocabulary.tokenizer_training import (
     estimate_training,
     write_trained_tokenizer,
 )
-from tokenmill.errors import ConfigError, FormatError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -44,6 +44,7 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
+from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.special import END_TOKENS, TOKENIZER_NAME
@@ -180,6 +181,22 @@ def _check_tokenizer(config: TokenizeConfig | TokenizerImportConfig, request: Es
     return Findings()
 
 
+def _check_tokenizing(config: TokenizeConfig, request: EstimateRequest) -> Findings:
+    """Check the tokenizer of a tokenizing job while planning, and warn if it misses the fast encoder."""
+    _check_tokenizer(config, request)
+    try:
+        known = tokenizer_at(request.origins.get(config.tokenizer_input), config.end_token)
+    except (ConfigError, FormatError, InputError):  # the job that reads the tokenizer reports its faults
+        return Findings()
+    if known is None or known.load is None:
+        return Findings()
+    reason = known.load().find_slow_reason()
+    if not reason:
+        return Findings()
+    warning = f"the tokenizer of {known.where} is slow, since `tokenizers` must encode with it: {reason}"
+    return Findings(warnings=(warning,))
+
+
 @role("tokenizer_import", tokenizer_from="tokenizer")
 @checker(_check_tokenizer)
 @ports(lambda _: Ports(needs=("tokenizer",), gives=("tokenizer",)))
@@ -224,7 +241,7 @@ def _tokenizing_workload(config: TokenizeConfig) -> Workload:
 
 
 @role("tokens")
-@checker(_check_tokenizer)
+@checker(_check_tokenizing)
 @ports(
     lambda config: Ports(needs=(config.documents_input, config.tokenizer_input), gives=("train", "heldout"))
 )

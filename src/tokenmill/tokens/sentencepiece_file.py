@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import FormatError
+from tokenmill.tokens.engine.translation import build_prefix_pattern
 from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, NORMAL, SPACE, bpe_model, decoder
 from tokenmill.tokens.gguf_tokenizer import ORDER, GgufTokenType, added_token, begin_with
 from tokenmill.tokens.special import (
@@ -214,9 +215,7 @@ def _prefix(model: _Model, symbols: Sequence[str]) -> list[dict[str, Any]]:
     """
     if not model.normalizer.get(_ADD_DUMMY_PREFIX, 1):
         return []
-    any_symbol = "|".join(map(re.escape, symbols))
-    unless_symbol = rf"(?!(?:{any_symbol})\z)" if symbols else ""
-    return [_replace(rf"\A{unless_symbol}(?=[\s\S])", SPACE)]
+    return [_replace(build_prefix_pattern(symbols), SPACE)]
 
 
 def _replace(pattern: str, content: str) -> dict[str, Any]:

@@ -8,6 +8,7 @@ if that package agrees with ``tokenizers`` on probe texts (see ``engine``). Othe
 faster from ``data.vocabulary``.
 """
 
+import contextlib
 import copy
 import datetime
 import functools
@@ -29,8 +30,14 @@ from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraE
 from tokenmill.native.memory import release_freed_memory
 from tokenmill.storage.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
-from tokenmill.tokens.engine import Encoded, FastEngine, has_huge_word, is_fast_safe, strip_ascii
-from tokenmill.tokens.engine.added_tokens import AddedTokens
+from tokenmill.tokens.engine import (
+    Encoded,
+    FastEngine,
+    find_slow_reason,
+    has_huge_word,
+    is_fast_safe,
+    strip_ascii,
+)
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
@@ -48,13 +55,6 @@ MAX_TRAINED_WORD = 1000
 """Length in characters above which a word is split for tokenizer training.
 
 Training time is quadratic in word length, and genes or unpunctuated Chinese make very long words.
-"""
-
-_MAX_ADDED_WORDS = 1000
-"""Maximum number of added tokens with which the fast encoder is used.
-
-Searching a text for more takes longer than encoding it with ``tokenizers``. Tags such as Gemma's thousands of
-``<unused…>`` do not count, because the search tries them only at a bracket.
 """
 
 _MAX_LAZY_CHARACTERS = 200_000
@@ -125,7 +125,9 @@ def preload_tokenizer(data: bytes) -> None:
     _find_vocab_size(backend)
     if data not in _preloaded:
         _preloaded.clear()
-        _preloaded[data] = FastEngine.load(data)
+        _preloaded[data] = None
+        with contextlib.suppress(ImportError, ValueError):  # each ``Tokenizer`` reports the reason
+            _preloaded[data] = FastEngine.load(data, backend)
         release_freed_memory()  # every fork would inherit what the parsers have freed
 
 
@@ -186,7 +188,6 @@ class Tokenizer:
         self.completes_tools = False
         self.template_time: datetime.datetime | None = None
         self.num_slow_bytes = 0
-        self._added = AddedTokens(self.added_tokens(), data)
         self._fast: FastEngine | None = None
         self._lazy_characters = _MAX_LAZY_CHARACTERS if is_lazy else 0
         if is_lazy:
@@ -195,15 +196,20 @@ class Tokenizer:
             self._load_fast()
 
     def _load_fast(self) -> None:
-        self._fast = _preloaded.pop(self.data, None) or FastEngine.load(self.data)
-        self.encoder = "gigatoken"
-        self.encoder_note = ""
-        if self._fast is None:
-            self._disable_fast("gigatoken is not installed or does not support this kind of tokenizer")
-        elif self._added.num_words > _MAX_ADDED_WORDS:
-            self._disable_fast("gigatoken does not support added tokens, and this tokenizer has many")
+        try:
+            self._fast = _preloaded.pop(self.data, None) or FastEngine.load(self.data, self._tokenizer)
+        except ImportError as error:
+            self._disable_fast(f"{error.name} is not installed")
+        except ValueError as error:
+            self._disable_fast(str(error))
         else:
+            self.encoder = "gigatoken"
+            self.encoder_note = ""
             self.check(_PROBES)
+
+    def find_slow_reason(self) -> str:
+        """Return why the fast encoder does not support this tokenizer, or "", without loading it."""
+        return find_slow_reason(self.data, self._tokenizer)
 
     @classmethod
     def load(cls, url: str, *, end_token: str = "") -> "Tokenizer":
@@ -316,8 +322,8 @@ class Tokenizer:
         # One check of a batch costs less than one of each short text.
         characters = strip_ascii(b"".join(utf8)) if utf8 else "".join(texts)
         is_safe = is_fast_safe(characters) and not has_huge_word(*texts)
-        if is_safe and not self._added.occur_in(*texts):
-            return self._fast.encode(texts, utf8, end)
+        if is_safe and not self._fast.added.occur_in(*texts):
+            return self._encode_plain(texts, utf8, end)
         # Split each text at its added tokens, and give the parts to the fast encoder. Texts that it cannot
         # handle go to tokenizers. Then join the results in the original order.
         parts_by_text = [self._cut_for_fast_encoder(text, is_safe) for text in texts]
@@ -325,7 +331,7 @@ class Tokenizer:
         slow_ids = iter(encode_texts(self._tokenizer, slow_texts))
         self.num_slow_bytes += sum(len(text.encode()) for text in slow_texts)
         plain_parts = [part for parts in parts_by_text for part in parts or () if isinstance(part, str)]
-        encoded = self._fast.encode(plain_parts)
+        encoded = self._encode_plain(plain_parts)
         fast_ids = map(encoded.text, range(len(encoded)))
         ids: list[Any] = []
         for parts in parts_by_text:
@@ -336,6 +342,23 @@ class Tokenizer:
                 ids.append(np.concatenate(part_ids))
         return Encoded.of(ids).between((), end)
 
+    def _encode_plain(
+        self, texts: Sequence[str], utf8: Sequence[bytes] = (), end: Sequence[int] = ()
+    ) -> Encoded:
+        """Encode texts that need no splitting. Those with a byte that has no token go to ``tokenizers``."""
+        assert self._fast is not None
+        encoded = self._fast.encode(texts, utf8, end)
+        slow_indices = self._fast.find_missing_bytes(encoded)
+        if not slow_indices:
+            return encoded
+        slow_texts = [texts[index] for index in slow_indices]
+        self.num_slow_bytes += sum(len(text.encode()) for text in slow_texts)
+        slow = Encoded.of(encode_texts(self._tokenizer, slow_texts)).between((), end)
+        ids = [encoded.text(index) for index in range(len(encoded))]
+        for number, index in enumerate(slow_indices):
+            ids[index] = slow.text(number)
+        return Encoded.of(ids)
+
     def _cut_for_fast_encoder(self, text: str, is_safe: bool) -> list[str | int] | None:
         """Split a text into plain strings and the ids of its added tokens.
 
@@ -343,7 +366,9 @@ class Tokenizer:
         """
         if not is_safe and (not is_fast_safe(text) or has_huge_word(text)):
             return None
-        return self._added.cut(text) if self._added.occur_in(text) else [text]
+        assert self._fast is not None
+        added = self._fast.added
+        return added.cut(text) if added.occur_in(text) else [text]
 
     def encode_spans(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Encode a text, and return its ids and the character range [start, end) of each token."""

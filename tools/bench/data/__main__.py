@@ -8,6 +8,7 @@ loading of models and first compilation. The area ``recipe`` measures whole comm
     python -m tools.bench.data --peers PATH_TO_VENV --quick   # small inputs; under ten minutes
     python -m tools.bench.data --only extract tokens          # some areas
     python -m tools.bench.data --only bloom --dolma PATH      # dolma==1.2.1
+    python -m tools.bench.data --only encoders --tokenizers GPT2.json OTHER.json ...
 
 Results:
 
@@ -46,7 +47,7 @@ from tools.bench.data.frame import Bench
 from tools.lib.program import Row, new_parser, report, work_folder
 from tools.lib.runs import print_versions
 
-AREAS = ("extract", "dedup", "tokens", "recipe", "bloom")
+AREAS = ("extract", "dedup", "tokens", "encoders", "recipe", "bloom")
 """Each is a module of this folder with a function ``rows(bench)``."""
 
 
@@ -76,6 +77,10 @@ def main() -> int:
     parser.add_argument("--crawl", type=Path, help="folder of WARC files for the areas recipe and bloom")
     parser.add_argument("--dolma", default="", help="virtual environment with dolma, for the area bloom")
     parser.add_argument("--before", type=Path, help="an earlier checkout, for the area recipe")
+    parser.add_argument(
+        "--tokenizers", type=Path, nargs="+", default=(), help="files for the area encoders, GPT-2's first"
+    )
+    parser.add_argument("--texts", type=Path, help="JSON lines for the area encoders")
     options = parser.parse_args()
     python = str(Path(options.peers) / "bin/python") if options.peers else ""
     print_versions(f"peer: {versions(python)}")
@@ -91,6 +96,8 @@ def main() -> int:
             options.crawl,
             str(Path(options.dolma) / "bin/python") if options.dolma else "",
             options.before,
+            options.tokenizers,
+            options.texts,
         )
         for area in options.only:
             print(f"--- {area}", flush=True)

@@ -77,6 +77,10 @@ class Bench:
     """Interpreter of an environment with dolma; empty: it is not measured."""
     before: Path | None = None
     """The earlier checkout whose ``web`` is measured, if not the usual one."""
+    tokenizers: Sequence[Path] = ()
+    """The ``tokenizer.json`` files that the area ``encoders`` measures. The first is GPT-2's."""
+    texts: Path | None = None
+    """JSON lines for the area ``encoders``, if not the usual corpus."""
 
     def measure(self, work: Work, *, python: str = sys.executable) -> dict[str, float]:
         """Metrics of one call in a fresh process."""

@@ -4,14 +4,14 @@
           └─ a character newer than Unicode 14, or case-folded differently ──► tokenizers
 
 The fast encoder is enabled only if it agrees with ``tokenizers`` on probe texts. A job checks it again on a
-sample of its own input. ``added_tokens`` splits texts for it, and ``windows`` runs ``tokenizers`` in bounded
-memory.
+sample of its own input. ``translation`` adapts a tokenizer to it, ``added_tokens`` splits texts for it, and
+``windows`` runs ``tokenizers`` in bounded memory.
 """
 
-import contextlib
 import functools
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from tokenmill.base.system import read_private_bytes
 from tokenmill.native.memory import release_freed_memory
+from tokenmill.tokens.engine.translation import SEPARATOR, Translation, translate
 
 __all__ = ["Encoded"]
 
@@ -35,8 +36,6 @@ _MAX_CACHE_BYTES = 256 << 20
 _MIN_CACHE_BYTES = 64 << 20
 _MAX_CACHE_BYTES_PER_CHARACTER = 2
 """A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
-_SEPARATOR = "\U0010ffff"
-"""Separates the texts of a batch. Unicode never assigns it, so ``is_fast_safe`` texts lack it."""
 _BORDER_PROBES = (b"a", b"b ", b" c\n", b"", b"\n1", b"2", "\u0301'".encode(), b"s")
 """Texts whose ids would change if joining them in a batch affected the encoding at their borders."""
 
@@ -157,25 +156,66 @@ def has_huge_word(*texts: str) -> bool:
     return False
 
 
+def _make_encoder(translated_json: bytes) -> Any:
+    """Return a new ``gigatoken`` tokenizer, or raise a ``ValueError`` with the package's objection."""
+    import gigatoken
+
+    try:
+        return gigatoken.Tokenizer.from_json(translated_json)
+    except (RuntimeError, ValueError) as error:
+        # The first line may end with a list of patterns, which is thousands of characters long.
+        objection = str(error).partition("\n")[0].partition(", no fast pretokenizer")[0]
+        raise ValueError(f"gigatoken refuses it ({textwrap.shorten(objection, 120)})") from error
+
+
+def find_slow_reason(tokenizer_json: bytes, backend: Any) -> str:
+    """Return why ``gigatoken`` does not support a tokenizer, or "" if it does or is not installed.
+
+    This takes a fraction of the time of ``FastEngine.load``, because ``gigatoken`` gets no vocabulary.
+    """
+    try:
+        import orjson
+
+        config = orjson.loads(tokenizer_json)
+        config["model"] |= {"vocab": {"<0x00>": 0}, "merges": []}
+        translate(config, backend)
+        _make_encoder(orjson.dumps(config))
+    except ImportError:  # the nodes may have a package that this machine lacks
+        return ""
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
 class FastEngine:
     """Wraps a ``gigatoken`` tokenizer, to limit its memory and to encode batches quickly.
 
     The package caches every distinct word, and can neither report nor clear that cache. So the encoder is
-    replaced with the result of ``renew`` when the process's memory has grown by a budget. That changes no id.
+    replaced with a new one when the process's memory has grown by a budget. That changes no id.
 
     A batch is encoded as one text, with an added token between its parts. For short texts that is twice as
     fast as one call for each. The package's own batch calls import ``awkward``, which takes 0.4 s, and are
     three times as slow with SentencePiece models.
+
+    Args:
+        make_encoder: returns a new ``gigatoken`` tokenizer.
+        translation: the additions with which that tokenizer was adapted.
+
+    Attributes:
+        added: finds the added tokens that the encoder would get wrong.
     """
 
-    def __init__(self, encoder: Any, renew: Callable[[], Any] | None = None) -> None:
-        self._encoder = encoder
-        self._renew = renew
-        self._separator_id = encoder.vocab_size - 1
-        # Batches are joined only if that gives the same ids as separate calls.
-        joined = self._encode_joined(_BORDER_PROBES, (self._separator_id,))
-        single = self._encode_each(_BORDER_PROBES, (self._separator_id,))
-        self._may_join = np.array_equal(joined.ids, single.ids)
+    def __init__(self, make_encoder: Callable[[], Any], translation: Translation) -> None:
+        self._make_encoder = make_encoder
+        self._encoder = make_encoder()
+        self._translation = translation
+        self.added = translation.added
+        self._may_join = False
+        if translation.separator_id is not None:
+            # Batches are joined only if that gives the same ids as separate calls.
+            joined = self._encode_joined(_BORDER_PROBES, (translation.separator_id,))
+            single = self._encode_each(_BORDER_PROBES, (translation.separator_id,))
+            self._may_join = np.array_equal(joined.ids, single.ids)
         self._start_budget()
 
     def _start_budget(self) -> None:
@@ -185,40 +225,36 @@ class FastEngine:
 
     def _limit_cache(self) -> None:
         """Recreate the encoder if the process has grown by more than the cache's budget."""
-        if self._renew is None or self._num_characters < self._next_check:
+        if self._num_characters < self._next_check:
             return
         self._next_check = self._num_characters + _BLOCK_CHARACTERS
         num_bytes = read_private_bytes()
         self._base_bytes = min(self._base_bytes, num_bytes)
         budget = max(_MIN_CACHE_BYTES, _MAX_CACHE_BYTES_PER_CHARACTER * self._num_characters)
         if num_bytes - self._base_bytes > min(budget, _MAX_CACHE_BYTES):
-            self._encoder = self._renew()
+            self._encoder = self._make_encoder()
             release_freed_memory()  # or else the freed cache would count as the base of the next budget
             self._start_budget()
 
     @classmethod
-    def load(cls, tokenizer_json: bytes) -> "FastEngine | None":
-        """Load a ``tokenizer.json``, or return None if ``gigatoken`` is missing or does not support it."""
-        with contextlib.suppress(ImportError, RuntimeError, ValueError):
-            import gigatoken
-            import orjson  # a vocabulary has 100,000 entries, and json takes a third of a worker's startup
+    def load(cls, tokenizer_json: bytes, backend: Any) -> "FastEngine":
+        """Load a ``tokenizer.json``, of which ``backend`` is the ``tokenizers.Tokenizer``.
 
-            # Remove the added tokens, so that the encoder does not match them in a text.
-            config = orjson.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
-            model = config["model"]
-            # SentencePiece models get no separator, because they mark the start of a text.
-            if "merges" in model and not model.get("byte_fallback"):
-                flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
-                separator_id = max(model["vocab"].values()) + 1
-                config["added_tokens"] = [{"id": separator_id, "content": _SEPARATOR, **flags}]
-            make = functools.partial(gigatoken.Tokenizer.from_json, orjson.dumps(config))
-            return cls(make(), make)
-        return None
+        Raises:
+            ImportError: ``gigatoken`` is not installed.
+            ValueError: ``gigatoken`` does not support the tokenizer. The message says why.
+        """
+        import orjson  # a vocabulary has 100,000 entries, and json takes a third of a worker's startup
+
+        config = orjson.loads(tokenizer_json)
+        translation = translate(config, backend)
+        return cls(functools.partial(_make_encoder, orjson.dumps(config)), translation)
 
     def encode(self, texts: Sequence[str], utf8: Sequence[bytes] = (), end: Sequence[int] = ()) -> Encoded:
         """Encode texts that are ``is_fast_safe``, on the calling thread.
 
-        The arguments are those of ``Tokenizer.encode_flat``.
+        The arguments are those of ``Tokenizer.encode_flat``. The ids of the texts that ``find_missing_bytes``
+        lists are not valid.
         """
         self._limit_cache()
         self._num_characters += sum(map(len, texts))
@@ -227,12 +263,36 @@ class FastEngine:
         assert len(encoded) == len(texts)
         return encoded
 
+    def find_missing_bytes(self, encoded: Encoded) -> list[int]:
+        """Return the indices of the encoded texts that have a byte without a token.
+
+        ``tokenizers`` drops or replaces such a byte before it merges, which changes the tokens around it.
+        """
+        placeholders = self._translation.missing_bytes
+        if not placeholders or encoded.ids.max(initial=0) < placeholders.start:
+            return []
+        positions = np.flatnonzero(encoded.ids >= placeholders.start)
+        return sorted(set(np.searchsorted(encoded.ends, positions, side="right").tolist()))
+
+    def _encode_text(self, utf8: bytes) -> NDArray[np.uint32]:
+        """Encode one text, and replace the placeholders of digits with their real ids."""
+        ids: NDArray[np.uint32] = self._encoder.encode(utf8)
+        digit_ids = self._translation.digit_ids
+        if not digit_ids:
+            return ids
+        parts = []
+        start = 0
+        for position in np.flatnonzero(ids >= self._translation.missing_bytes.stop).tolist():
+            parts += [ids[start:position], digit_ids[int(ids[position])]]
+            start = position + 1
+        return np.concatenate([*parts, ids[start:]]) if parts else ids
+
     def _encode_each(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
-        return Encoded.of(list(map(self._encoder.encode, utf8))).between((), end)
+        return Encoded.of(list(map(self._encode_text, utf8))).between((), end)
 
     def _encode_joined(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
-        ids = self._encoder.encode(_SEPARATOR.encode().join([*utf8, b""]))
-        is_separator = ids == self._separator_id
+        ids = self._encode_text(SEPARATOR.encode().join([*utf8, b""]))
+        is_separator = ids == self._translation.separator_id
         separator_indices = np.flatnonzero(is_separator)
         if len(end) == 1:  # the usual case needs no copy
             ids[separator_indices] = end[0]
