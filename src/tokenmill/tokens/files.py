@@ -75,7 +75,9 @@ def load_tokenizer(
             name: storage.read_bytes(urls[name]) for name in (PIECES_NAME, ADDED_NAME) if name in urls
         }
         files = tokenizer_files({**read_companions(urls), **contents}, where=urls[PIECES_NAME])
-        return Tokenizer(files[TOKENIZER_NAME], where=urls[PIECES_NAME], end_token=end_token, files=files)
+        return Tokenizer(
+            files[TOKENIZER_NAME], where=urls[PIECES_NAME], end_token=end_token, files=files, is_lazy=is_lazy
+        )
     if not url:
         raise InputError(
             "the input contains no tokenizer" if where else "this input contains no tokenizer",
