@@ -62,9 +62,9 @@ def test_adding_token_to_llama_2_style_tokenizer_introduces_no_extra_spaces():
 
 
 @pytest.mark.not_quick
-def test_thousands_of_added_tokens_fall_back_to_the_tokenizers_library():
+def test_thousands_of_added_tokens_keep_the_fast_encoder():
     grown = add_tokens(OLD, NewTokens(tokens=tuple(f" w{number}" for number in range(2000)))).tokenizer
-    assert (grown.encoder, grown.encode(" w1999")) == ("tokenizers", [FIRST + 1999])
+    assert (grown.encoder, grown.encode(" w1999")) == ("gigatoken", [FIRST + 1999])
 
 
 def test_add_tokens_warns_about_skipped_and_suspicious_tokens():

@@ -158,6 +158,10 @@ def test_only_texts_with_a_byte_that_has_no_token_are_encoded_slowly():
         ({"pre_tokenizer": pre.Sequence([pre.Split(GPT4, "contiguous"), ONLY_BYTES])}, "(Split, ByteLevel)"),
         ({"pre_tokenizer": pre.Sequence([pre.Split(Regex("a"), "isolated"), ONLY_BYTES])}, "Split regexes)"),
         ({"pre_tokenizer": BYTES, "normalizer": normalizers.NFKC()}, "NFKC"),
+        (
+            {"pre_tokenizer": BYTES, "added": [AddedToken(f"w{n}", single_word=True) for n in range(1001)]},
+            "cannot match 1,001 of its added tokens",
+        ),
         (like_sentencepiece(normalizer=normalizers.Replace("a", "b"), added=["b"]), "normalizer Replace"),
     ],
 )
