@@ -75,7 +75,8 @@ def test_plan_refuses_export_adapter_or_quantization_job_that_the_model_cannot_s
 @pytest.mark.parametrize(
     ("model", "configs", "warning"),
     [
-        (DROPPING, {"sft": {"lora": {"rank": 2}}, "export": {}}, ""),  # a fine-tuning lifts the capacity
+        # A fine-tuning lifts the experts' capacity.
+        (DROPPING, {"sft": {"lora": {"rank": 2, "experts": True}}, "export": {}}, ""),
         ({}, {"round": {"seq_len": 16}, "export": {"dtype": "gptq"}}, ""),
         (MAMBA, {"sft": {"lora": {"rank": 2}}, "export": {}}, ""),
         (MAMBA, {"sft": {"lora": {"layers": ["output"]}}}, "sft: PEFT cannot load an adapter"),
