@@ -3,6 +3,7 @@
 import json
 import random
 import sys
+import unicodedata
 
 import pytest
 import tokenizers
@@ -64,6 +65,8 @@ def make_oracle(pre_tokenizer=None, normalizer=None, added=(), has_byte_fallback
     if has_byte_fallback:
         vocabulary = config["model"]["vocab"]
         vocabulary |= {f"<0x{value:02X}>": len(vocabulary) + value for value in range(256)}
+        for name in missing:
+            del vocabulary[name]
         config["model"]["byte_fallback"] = True
     oracle = tokenizers.Tokenizer.from_str(json.dumps(config))
     oracle.normalizer = normalizer
@@ -86,6 +89,11 @@ def like_sentencepiece(**options):
     return {"has_byte_fallback": True, "added": GEMMA_TOKENS, **options}
 
 
+def like_tokenizer_model(*symbols):
+    prefix = normalizers.Replace(Regex(build_prefix_pattern(symbols)), MARK)
+    return like_sentencepiece(normalizer=normalizers.Sequence([MARK_SPACES, prefix]), added=symbols)
+
+
 FAST = {
     "smollm": {"pre_tokenizer": pre.Sequence([DIGITS, BYTES]), "missing": "\u0104", "added": [THINK]},
     "digits after nfc": {"pre_tokenizer": pre.Sequence([DIGITS, BYTES]), "normalizer": normalizers.NFC()},
@@ -98,6 +106,7 @@ FAST = {
         "added": [THINK],
     },
     "gemma": like_sentencepiece(normalizer=MARK_SPACES, pre_tokenizer=pre.Split(" ", "merged_with_previous")),
+    "unused bytes": like_sentencepiece(normalizer=MARK_SPACES, missing=["<0x09>", "<0xFF>"]),
     "normalized symbols": like_sentencepiece(normalizer=MARK_SPACES, added=["\n", "<b>"]),
     "llama 2": like_sentencepiece(normalizer=normalizers.Sequence([normalizers.Prepend(MARK), MARK_SPACES])),
     "mistral": like_sentencepiece(pre_tokenizer=pre.Metaspace(prepend_scheme="first", split=False)),
@@ -130,13 +139,26 @@ def test_fast_encoder_encodes_every_text_with_the_ids_of_tokenizers(name):
         {"pre_tokenizer": pre.ByteLevel(add_prefix_space=True), "added": [" the"]},
         {"pre_tokenizer": pre.Sequence([DIGITS, BYTES]), "added": ["1", "a2", "²", "end", ">a", "a<"]},
         like_sentencepiece(normalizer=MARK_SPACES, added=["a ", MARK * 2]),
+        like_tokenizer_model("<b>", f"a{MARK}"),
     ],
-    ids=["nfc", "made by nfc", "prefix space", "overlaps", "marks"],
+    ids=["nfc", "made by nfc", "prefix space", "overlaps", "marks", "symbols"],
 )
 def test_added_tokens_that_one_search_would_get_wrong_keep_their_ids(options):
     oracle = make_oracle(**options)
     ours = Tokenizer(oracle.to_str().encode())
     assert_same_ids(ours, oracle, make_texts(PIECES))
+    assert ours.encoder == "gigatoken"
+
+
+def test_nfc_orders_and_composes_combining_marks_as_in_tokenizers():
+    characters = list(map(chr, range(0x20000)))
+    marks = filter(unicodedata.combining, characters)
+    texts = [text for mark in marks for text in (f"a{mark}\u0334", f"a\u0345{mark}")]
+    composed = filter(unicodedata.decomposition, characters)
+    texts += [unicodedata.normalize("NFD", character) for character in composed]
+    oracle = make_oracle(**FAST["qwen"])
+    ours = Tokenizer(oracle.to_str().encode())
+    assert ours.encode_batch(texts) == [oracle.encode(text).ids for text in texts]
     assert ours.encoder == "gigatoken"
 
 
@@ -163,6 +185,9 @@ def test_only_texts_with_a_byte_that_has_no_token_are_encoded_slowly():
             "cannot match 1,001 of its added tokens",
         ),
         (like_sentencepiece(normalizer=normalizers.Replace("a", "b"), added=["b"]), "normalizer Replace"),
+        (like_tokenizer_model(MARK * 2), "may match the space that is prepended"),
+        (like_sentencepiece(normalizer=MARK_SPACES, missing=["<0x04>"]), "lacks the token <0x04>"),
+        (like_sentencepiece(normalizer=MARK_SPACES, missing=["<0xD0>"]), "lacks the token <0xD0>"),
     ],
 )
 def test_unsupported_tokenizer_is_slow_and_gives_the_reason(options, reason):

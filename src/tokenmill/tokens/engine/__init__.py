@@ -1,7 +1,7 @@
 """The fast encoder, ``gigatoken``, which ``Tokenizer`` uses where it is known to match ``tokenizers``.
 
     text ─┬─ only characters that both packages classify alike ──────────────► gigatoken
-          └─ a character newer than Unicode 14, or case-folded differently ──► tokenizers
+          └─ a character newer than Unicode 14, or treated differently ──────► tokenizers
 
 The fast encoder is enabled only if it agrees with ``tokenizers`` on probe texts. A job checks it again on a
 sample of its own input. ``translation`` adapts a tokenizer to it, ``added_tokens`` splits texts for it, and
@@ -28,6 +28,15 @@ __all__ = ["Encoded"]
 
 _FOLDED = "\u017f\u212a"
 """Long s and the Kelvin sign: not every regex engine case-folds them to s and k."""
+_NEW_MARKS = (
+    "7fd 898-89f 8ca-8d3 9fe c3c d3b-d3c eba 1715 1abf-1ace 1df6-1dfa a82c 10d24-10d27 10eab-10eac "
+    "10f46-10f50 10f82-10f85 11070 1133b 1145e 11839-1183a 11930 1193d-1193e 11943 119e0 11a34 11a47 11a99 "
+    "11d42 11d44-11d45 11d97 16ff0-16ff1 1e130-1e136 1e2ae 1e2ec-1e2ef"
+)
+"""Combining marks that NFC reorders or composes in ``gigatoken``, but not in ``tokenizers``.
+
+The normalization tables of ``tokenizers`` are older than these marks.
+"""
 _BLOCK_CHARACTERS = 1 << 20
 """Number of characters that are checked at a time. Each takes four bytes."""
 _LETTERS = re.compile(r"[^\W\d_]*+")
@@ -102,21 +111,24 @@ class Encoded:
 def _ambiguous_code_points() -> NDArray[np.bool_]:
     """Return a table of the code points on which ``gigatoken`` and ``tokenizers`` may disagree.
 
-    They are those that Unicode 14 leaves unassigned, and those in ``_FOLDED``.
+    They are those that Unicode 14 leaves unassigned, and those in ``_FOLDED`` and ``_NEW_MARKS``.
     """
     # After its first line, the file lists the code points at which assigned and unassigned ranges alternate.
     numbers = Path(__file__).with_name("unassigned.txt").read_text().partition("\n")[2]
     edges = [0, *(int(number, 16) for number in numbers.split()), sys.maxunicode + 1]
     table: NDArray[np.bool_] = np.repeat(np.arange(len(edges) - 1) % 2 == 1, np.diff(edges))
     table[list(map(ord, _FOLDED))] = True
+    for span in _NEW_MARKS.split():
+        first, _, last = span.partition("-")
+        table[int(first, 16) : int(last or first, 16) + 1] = True
     return table
 
 
 def is_fast_safe(text: str) -> bool:
     """Return whether ``gigatoken`` and ``tokenizers`` are known to classify a text's characters alike.
 
-    Both packages know all characters of Unicode 14, which is older than their Unicode versions. Python's own
-    tables are not used, because they may be newer.
+    The patterns of both packages know all characters of Unicode 14, since their versions are newer. Python's
+    own tables are not used, because they may be newer.
     """
     if text.isascii():
         return True

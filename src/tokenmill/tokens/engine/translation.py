@@ -29,6 +29,8 @@ SEPARATOR = "\U0010ffff"
 """Separates the texts of a batch. Unicode never assigns it, so ``is_fast_safe`` texts lack it."""
 _MAX_SEARCHED_WORDS = 1000
 """Maximum number of added words that ``AddedTokens`` searches for. More take longer than ``tokenizers``."""
+_UTF8_BYTES = (*range(0xC0), *range(0xC2, 0xF5))
+"""The bytes that occur in valid UTF-8."""
 _PRINTABLE_BYTES = (*range(33, 127), *range(161, 173), *range(174, 256))
 _BYTE_NAMES = frozenset(map(chr, (*_PRINTABLE_BYTES, *range(256, 512 - len(_PRINTABLE_BYTES)))))
 """The 256 characters that stand for bytes in a byte-level vocabulary."""
@@ -60,6 +62,7 @@ def translate(config: dict[str, Any], backend: Any) -> Translation:
     _check_model(config["model"], type(backend.model).__name__)
     tokens = backend.get_added_tokens_decoder()
     if config["model"].get("byte_fallback"):
+        _check_byte_tokens(backend.model)
         _replace_prefix_pattern(config, tokens)
     added = AddedTokens(tokens, config)
     if added.num_words > _MAX_SEARCHED_WORDS:
@@ -90,6 +93,15 @@ def _check_model(model: Mapping[str, Any], kind: str) -> None:
             raise ValueError(f"gigatoken does not support its option {option}")
 
 
+def _check_byte_tokens(model: Any) -> None:
+    """Refuse a byte fallback that lacks a byte, since ``gigatoken`` would drop the byte from a text."""
+    for value in _UTF8_BYTES:
+        name = f"<0x{value:02X}>"
+        is_character = value < 0x80 and model.token_to_id(chr(value)) is not None  # such as Gemma's tab
+        if not is_character and model.token_to_id(name) is None:
+            raise ValueError(f"its byte fallback lacks the token {name}")
+
+
 def _replace_prefix_pattern(config: dict[str, Any], tokens: Mapping[int, Any]) -> None:
     """Use ``Prepend`` for the pattern with which a converted ``tokenizer.model`` prepends a space.
 
@@ -98,8 +110,12 @@ def _replace_prefix_pattern(config: dict[str, Any], tokens: Mapping[int, Any]) -
     symbols = [token.content for _, token in sorted(tokens.items()) if token.normalized and not token.special]
     prefix = {"type": "Replace", "pattern": {"Regex": build_prefix_pattern(symbols)}, "content": SPACE}
     steps = list_steps(config.get("normalizer"))
-    if steps == [MARK_SPACES, prefix]:
-        config["normalizer"] = {"type": "Sequence", "normalizers": [PREPEND, steps[0]]}
+    if steps != [MARK_SPACES, prefix]:
+        return
+    # Such a symbol can begin with the prepended space, where a search of the text itself would miss it.
+    if spaced := [symbol for symbol in symbols if symbol.startswith((SPACE, " "))]:
+        raise ValueError(f"its added token {spaced[0]!r} may match the space that is prepended to a text")
+    config["normalizer"] = {"type": "Sequence", "normalizers": [PREPEND, steps[0]]}
 
 
 def _translate_byte_level(config: dict[str, Any], backend: Any, added: AddedTokens) -> Translation:
@@ -138,9 +154,9 @@ def _translate_byte_level(config: dict[str, Any], backend: Any, added: AddedToke
 
 
 def _check_pre_tokenizer(steps: Sequence[Mapping[str, Any]]) -> bool:
-    """Refuse a byte-level pre-tokenizer that ``gigatoken`` would misread, and return if it splits digits.
+    """Refuse a byte-level pre-tokenizer that ``gigatoken`` would misread, with a ``ValueError``.
 
-    ``gigatoken`` itself refuses the patterns of ``Split`` that it does not know.
+    Returns whether it splits digits. ``gigatoken`` itself refuses an unknown pattern of ``Split``.
     """
     if not steps or steps[-1]["type"] != "ByteLevel":
         raise ValueError("its BPE is neither byte-level nor has byte fallback")
