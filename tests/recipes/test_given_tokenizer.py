@@ -151,8 +151,8 @@ def test_only_merged_flag_suggested_by_plan_stores_token_ids_once(files, tmp_pat
 def test_preloading_job_inputs_loads_the_tokenizer_once_for_all_jobs(files, tmp_path, monkeypatch):
     flags = [f"--data={files}/text.jsonl", f"--tokenizer={files}/model", f"--run-dir={tmp_path}"]
     assert CliRunner().invoke(app, ["run", "tokens", "--executor=local", *flags]).exit_code == 0
-    load = mock.Mock(wraps=FastEngine.load)
-    monkeypatch.setattr(FastEngine, "load", load)
+    load = mock.Mock(wraps=FastEngine.load_translated)
+    monkeypatch.setattr(FastEngine, "load_translated", load)
     monkeypatch.setattr("gc.freeze", lambda: None)
     for folder in folders_of(str(tmp_path)).values():
         preload_inputs(folder)

@@ -127,7 +127,7 @@ def preload_tokenizer(data: bytes) -> None:
         _preloaded.clear()
         _preloaded[data] = None
         with contextlib.suppress(ImportError, ValueError):  # each ``Tokenizer`` reports the reason
-            _preloaded[data] = FastEngine.load(data, backend)
+            _preloaded[data] = FastEngine.load_translated(data, backend)
         release_freed_memory()  # every fork would inherit what the parsers have freed
 
 
@@ -197,7 +197,9 @@ class Tokenizer:
 
     def _load_fast(self) -> None:
         try:
-            self._fast = _preloaded.pop(self.data, None) or FastEngine.load(self.data, self._tokenizer)
+            self._fast = _preloaded.pop(self.data, None) or FastEngine.load_translated(
+                self.data, self._tokenizer
+            )
         except ImportError as error:
             self._disable_fast(f"{error.name} is not installed")
         except ValueError as error:

@@ -8,7 +8,9 @@ sample of its own input. ``translation`` adapts a tokenizer to it, ``added_token
 ``windows`` runs ``tokenizers`` in bounded memory.
 """
 
+import contextlib
 import functools
+import json
 import re
 import sys
 import textwrap
@@ -22,6 +24,7 @@ from numpy.typing import NDArray
 
 from tokenmill.base.system import read_private_bytes
 from tokenmill.native.memory import release_freed_memory
+from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.translation import SEPARATOR, Translation, translate
 
 __all__ = ["Encoded"]
@@ -183,7 +186,7 @@ def _make_encoder(translated_json: bytes) -> Any:
 def find_slow_reason(tokenizer_json: bytes, backend: Any) -> str:
     """Return why ``gigatoken`` does not support a tokenizer, or "" if it does or is not installed.
 
-    This takes a fraction of the time of ``FastEngine.load``, because ``gigatoken`` gets no vocabulary.
+    This is much faster than ``FastEngine.load_translated``, because ``gigatoken`` gets no vocabulary.
     """
     try:
         import orjson
@@ -210,16 +213,20 @@ class FastEngine:
     three times as slow with SentencePiece models.
 
     Args:
-        make_encoder: returns a new ``gigatoken`` tokenizer.
-        translation: the additions with which that tokenizer was adapted.
+        encoder: the ``gigatoken`` tokenizer.
+        renew: returns a new one. With None, the cache has no limit.
+        translation: the additions with which that tokenizer was adapted, if any.
 
     Attributes:
         added: finds the added tokens that the encoder would get wrong.
     """
 
-    def __init__(self, make_encoder: Callable[[], Any], translation: Translation) -> None:
-        self._make_encoder = make_encoder
-        self._encoder = make_encoder()
+    def __init__(
+        self, encoder: Any, renew: Callable[[], Any] | None = None, translation: Translation | None = None
+    ) -> None:
+        translation = translation or Translation(added=AddedTokens({}, {}))
+        self._encoder = encoder
+        self._renew = renew
         self._translation = translation
         self.added = translation.added
         self._may_join = False
@@ -237,19 +244,31 @@ class FastEngine:
 
     def _limit_cache(self) -> None:
         """Recreate the encoder if the process has grown by more than the cache's budget."""
-        if self._num_characters < self._next_check:
+        if self._renew is None or self._num_characters < self._next_check:
             return
         self._next_check = self._num_characters + _BLOCK_CHARACTERS
         num_bytes = read_private_bytes()
         self._base_bytes = min(self._base_bytes, num_bytes)
         budget = max(_MIN_CACHE_BYTES, _MAX_CACHE_BYTES_PER_CHARACTER * self._num_characters)
         if num_bytes - self._base_bytes > min(budget, _MAX_CACHE_BYTES):
-            self._encoder = self._make_encoder()
+            self._encoder = self._renew()
             release_freed_memory()  # or else the freed cache would count as the base of the next budget
             self._start_budget()
 
     @classmethod
-    def load(cls, tokenizer_json: bytes, backend: Any) -> "FastEngine":
+    def load(cls, tokenizer_json: bytes) -> "FastEngine | None":
+        """Load a ``tokenizer.json`` without its added tokens, or return None if ``gigatoken`` cannot.
+
+        This is the interface of early releases. ``load_translated`` supports more tokenizers.
+        """
+        config = json.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
+        renew = functools.partial(_make_encoder, json.dumps(config).encode())
+        with contextlib.suppress(ImportError, ValueError):
+            return cls(renew(), renew)
+        return None
+
+    @classmethod
+    def load_translated(cls, tokenizer_json: bytes, backend: Any) -> "FastEngine":
         """Load a ``tokenizer.json``, of which ``backend`` is the ``tokenizers.Tokenizer``.
 
         Raises:
@@ -260,7 +279,8 @@ class FastEngine:
 
         config = orjson.loads(tokenizer_json)
         translation = translate(config, backend)
-        return cls(functools.partial(_make_encoder, orjson.dumps(config)), translation)
+        renew = functools.partial(_make_encoder, orjson.dumps(config))
+        return cls(renew(), renew, translation)
 
     def encode(self, texts: Sequence[str], utf8: Sequence[bytes] = (), end: Sequence[int] = ()) -> Encoded:
         """Encode texts that are ``is_fast_safe``, on the calling thread.
