@@ -59,6 +59,7 @@ VALUES = {
     "mixture": {"tokens": 0.5, "heldout": 0.5},
     "model": values.plain(preset("micro", 312)),
     "model_changes": {"num_layers": 1},
+    "mtp_depth": 1,
     "num_epochs": 0.75,
     "num_samples": 4,
     "num_warmup_steps": 4,
@@ -100,6 +101,7 @@ SETTINGS = {
     "cross_entropy_weight": {"losses": VALUES["losses"]},
     "heldout_input": {"compared_heldout": ["heldout"]},
     "min_ratio": {"schedule": "cosine"},
+    "mtp_weight": {"mtp_depth": 1},
     "nf4": {"lora": {"rank": 2}},
     "max_total_tokens": {"num_steps": 0},
     "num_epochs": {"num_steps": 0},
@@ -244,11 +246,12 @@ def test_option_changed_at_resume_has_its_declared_effect_on_the_weights(
     run = shutil.copytree(stopped, tmp_path / "run", symlinks=True)
     effect = find_effect(build_config(kind), key)
     command = f"resume {run} {spell({key: choose_value(key, annotation, value)})}"
+    lacks_experts = key in ("parallel.ep", "lora.experts")  # so the plan ends with that error
     if effect == "fixed":
-        assert f"job train cannot continue: {key}" in tokenmill(f"{command} --dry-run")
+        printed = tokenmill(f"{command} --dry-run", code=int(lacks_experts))
+        assert f"job train cannot continue: {key}" in printed
         return
     if key in ONLY_PLANNED:
-        lacks_experts = key == "parallel.ep"  # so the plan ends with that error
         printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run", code=int(lacks_experts))
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on" in printed
         return
