@@ -54,9 +54,9 @@ def finds_index(world, folder, writer, barrier):
     looked, write_index = Path(folder, "looked"), tensor_files.write_index
     step_folder = tensor_files.step_folder(folder, 1)
 
-    def write_late(*arguments):
+    def write_late(*arguments, **options):
         wait_until(looked.exists, 0.1 if barrier == "sound" else 60, step=0.01)
-        write_index(*arguments)
+        write_index(*arguments, **options)
 
     function = {"sound": collectives.barrier, "unread": _unread_barrier, "removed": lambda group: None}[
         barrier

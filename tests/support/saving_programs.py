@@ -161,7 +161,7 @@ def dies_while_saving(url: str, where: str, reached: str) -> None:
     subject.save()
     subject.progress.finish()
 
-    def hang(folder: str, *_: Any) -> Any:
+    def hang(folder: str, *_: Any, **__: Any) -> Any:
         if where == "write_shard":
             Path(folder).mkdir(parents=True)
             (Path(folder) / "shard-00000.safetensors").write_bytes(b"\x40\x00\x00")

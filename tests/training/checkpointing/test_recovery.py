@@ -172,7 +172,7 @@ def test_checkpoint_that_user_allowed_to_skip_is_still_used_if_it_loads(
 def test_failed_saves_keep_last_good_checkpoint_and_leave_only_one_partial_folder(
     tmp_path: Path, inputs: Inputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(*_: Any) -> None:
+    def full(*_: Any, **__: Any) -> None:
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
     config = changed(keep_checkpoints=1, checkpoint_every_steps=6)

@@ -69,10 +69,12 @@ class Holder:
         while injection.is_on() and not is_over() and time.monotonic() < end:
             time.sleep(0.05)
 
-    def slow_index(self, folder_url: str, state: State, shards: Sequence[Mapping[str, Any]]) -> None:
+    def slow_index(
+        self, folder_url: str, state: State, shards: Sequence[Mapping[str, Any]], **options: Any
+    ) -> None:
         """Write the index like a store so slow that the process dies during the save."""
         self.wait(state.step, "save", lambda: False)
-        write_index(folder_url, state, shards)
+        write_index(folder_url, state, shards, **options)
 
 
 write_index = tensor_files.write_index
