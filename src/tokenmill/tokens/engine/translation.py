@@ -140,7 +140,8 @@ def _translate_byte_level(config: dict[str, Any], backend: Any, added: AddedToke
     # The text on each side of an added token is encoded on its own, which is what ``Digits`` asks for.
     added_ids = {SEPARATOR: separator_id}
     digit_ids: dict[int, NDArray[np.uint32]] = {}
-    for digit in list_digits() if splits_digits else "":
+    split_digits = list_digits() if splits_digits else ""
+    for digit in split_digits:
         ids = backend.encode(digit, add_special_tokens=False).ids
         if len(ids) == 1 and digit.isascii():
             added_ids[digit] = ids[0]
