@@ -133,7 +133,7 @@ def _take_stack(stack: _Stack, shape: tuple[int, ...], tensors: dict[str, Tensor
     """Remove the factors of one stack from the tensors, and return those of each of its matrices."""
     num_experts, num_rows, num_columns = shape
     num_matrices = len(stack.matrices)
-    # The two stacks never have the same shape, so the shapes tell which one a single adapter belongs to.
+    # The two stacks never have the same shape, so the shapes show which one a single adapter belongs to.
     for module in (stack.module, stack.experts):
         if pair := _take_pair(tensors, module, num_matrices * num_rows, num_columns, num_experts):
             break

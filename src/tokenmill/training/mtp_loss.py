@@ -32,8 +32,8 @@ __all__: list[str] = []
 def shift_targets(inputs: Tensor, labels: Tensor, documents: Tensor | None, depth: int) -> MTPTargets:
     """Return the targets of one depth, counted from 0, for whole sequences [B, S] on the CPU.
 
-    A target is left out if its own label is masked, or if it lies beyond the end of the sequence. With
-    ``documents``, it is also left out if it lies in a later document than the position that predicts it.
+    A target is left out if its own label is masked, or if it is beyond the end of the sequence. With
+    ``documents``, it is also left out if it is in a later document than the position that predicts it.
 
     >>> ids, documents = torch.tensor([[1, 2, 3, 4, 5, 6]]), torch.tensor([[0, 0, 0, 1, 1, 1]])
     >>> shift_targets(ids, ids + 1, documents, 0).labels.tolist()

@@ -6,7 +6,7 @@
 The server, the batch job and the Python API use a ``LeadingBatcher`` on rank 0, while the other ranks run
 ``follow``. Scheduling depends only on these calls, so all ranks schedule alike. Each rank searches for stop
 strings itself. Only rank 0 runs the grammars of structured outputs, and it sends their masks to the others.
-Rank 0 alone times the steps, and tells the others whether to draft.
+Rank 0 alone times the steps, and sends the others its decision whether to draft.
 The ranks compare a digest of each step, to detect if they ever diverge.
 """
 

@@ -49,7 +49,7 @@ class CacheGaps:
 
     @contextlib.contextmanager
     def filling(self) -> Iterator[None]:
-        """Undo the claims of the block if it fails, since a server goes on after a failed step."""
+        """Undo the claims of the block if it fails, since a server continues after a failed step."""
         try:
             yield
         except BaseException:

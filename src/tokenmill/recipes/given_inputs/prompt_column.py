@@ -1,7 +1,7 @@
 """Choose the column that a job reads when its file has no column ``text``.
 
 Readers of documents expect the column ``text``, but files of prompts and of conversations name their columns
-differently. ``recipes.stages`` runs this pass, which looks at the first row of local files.
+differently. ``recipes.stages`` runs this pass, which reads the first row of local files.
 ``tokenmill generate`` uses the same functions.
 """
 

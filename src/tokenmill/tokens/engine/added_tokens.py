@@ -47,7 +47,7 @@ class AddedTokens:
         config: the parsed ``tokenizer.json``.
 
     Raises:
-        ValueError: a token is matched after a normalizer whose result cannot be foreseen here.
+        ValueError: a token is matched after a normalizer whose result cannot be predicted here.
 
     Attributes:
         direct_ids: the id of each token that the fast encoder finds itself, by the token's text.
