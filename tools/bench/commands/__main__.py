@@ -188,7 +188,7 @@ def compare_datatrove(bench: Bench) -> Iterator[Row]:
     yield time_row("FineWeb's datatrove script, 161 pages", own, peer, 1.1)
 
 
-def compare_training(bench: Bench, num_steps: int = nanogpt.NUM_STEPS) -> Iterator[Row]:
+def compare_training(bench: Bench) -> Iterator[Row]:
     """Yield the rows of a short pretraining: for each mode and model, its size and its time."""
     inputs = split(bench.options.data / "text/tinyshakespeare.jsonl.gz", bench.work / "shakespeare")
     nanogpt.write_peer_data(inputs, bench.work)
@@ -217,9 +217,9 @@ def compare_training(bench: Bench, num_steps: int = nanogpt.NUM_STEPS) -> Iterat
                 bench.measure(command)
                 sizes.append(nanogpt.count_parameters(bench.out))
             bench.measure(peer_warmup)
-            *times, peer = bench.take_turns(*build_commands(mode, num_steps))
+            *times, peer = bench.take_turns(*build_commands(mode, nanogpt.NUM_STEPS))
         for model, num_parameters, own in zip(models, sizes, times, strict=True):
-            name = f"{num_steps} steps of pretraining, {model}, both {mode}"
+            name = f"{nanogpt.NUM_STEPS} steps of pretraining, {model}, both {mode}"
             yield nanogpt.compare_sizes(name, num_parameters, bench.output)
             yield time_row(name, own, peer, 1)
 

@@ -121,10 +121,20 @@ def count_parameters(run: Path) -> int:
     return TransformerConfig(**state_of(read_index(str(index))).model).num_parameters
 
 
+def read_peer_parameters(peer_output: str) -> int:
+    """Return the size of its model that nanoGPT has printed."""
+    return sum(int(count.replace(",", "")) for count in _PEER_PARAMETERS.findall(peer_output))
+
+
+def is_same_size(num_parameters: int, peer_parameters: int) -> bool:
+    """Return whether the two models are of the same size, apart from our biases."""
+    return abs(num_parameters - peer_parameters) <= MAX_SIZE_DIFFERENCE * peer_parameters
+
+
 def compare_sizes(work: str, num_parameters: int, peer_output: str) -> Row:
     """Return a row that fails if nanoGPT has printed another size of its model."""
-    peer = sum(int(count.replace(",", "")) for count in _PEER_PARAMETERS.findall(peer_output))
-    is_equal = abs(num_parameters - peer) <= MAX_SIZE_DIFFERENCE * peer
+    peer = read_peer_parameters(peer_output)
+    is_equal = is_same_size(num_parameters, peer)
     return new_row(f"{work}, size of the model", num_parameters, "parameters", 0, peer=peer, ok=is_equal)
 
 

@@ -5,13 +5,15 @@ import json
 import math
 import statistics
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import yaml
-from tools.bench.headlines.parts import DATA, HERE, MODEL, OFFLINE, Setting, compile_kernels, speed_row
+from tools.bench.headlines.parts import DATA, HERE, MODEL, OFFLINE, compile_kernels
+from tools.bench.headlines.timing import Setting, Sizes, speed_row, time_sides
 from tools.compare.harness import model_folder
-from tools.lib.meter import KEEP_FREED_MEMORY, measure
+from tools.lib.meter import KEEP_FREED_MEMORY, Usage, measure
 from tools.lib.program import ROOT, TOKENMILL, Row
 from tools.lib.runs import write_yaml
 
@@ -23,8 +25,14 @@ METHODS = {
     "rloo": ("verifiable-rewards", "policy", {}),
 }
 """Method -> its recipe, its job that trains, and the sources of its rows' answers."""
-FULL = {"num_steps": 4, "num_answers": 8, "num_samples": 4, "max_new_tokens": 32, "max_characters": 500}
-TINY = {"num_steps": 2, "num_answers": 2, "num_samples": 2, "max_new_tokens": 4, "max_characters": 100}
+FULL = {"num_answers": 8, "num_samples": 4, "max_new_tokens": 32, "max_characters": 500}
+TINY = {"num_answers": 2, "num_samples": 2, "max_new_tokens": 4, "max_characters": 100}
+STEPS = Sizes(1, 10, "steps")
+TINY_STEPS = Sizes(1, 2, "steps")
+SFT_LIMITS = {"at_most": 0.48, "aim": 0.33}
+"""The share of TRL's time that a step of SFT may take."""
+NUM_SFT_ROUNDS = 3
+"""A single round could miss or meet the limit by chance."""
 MAX_LOSS_DIFFERENCE = 0.01
 MAX_LENGTH_DIFFERENCE = 0.15
 """Each side samples its own answers, so only their mean lengths are compared."""
@@ -67,35 +75,43 @@ def write_recipe(job: dict[str, Any], folder: Path) -> Path:
     return write_yaml(folder / "recipe.yaml", recipe)
 
 
-def measure_method(setting: Setting, method: str, size: dict[str, int]) -> Row:
-    """Return the row of one epoch on both sides."""
-    folder = setting.folder
-    out = folder / "out"
+def write_job(setting: Setting, method: str, num_steps: int) -> dict[str, Any]:
+    """Write the rows of one epoch for our command, and job.json for the peer; return the job."""
+    size = TINY if setting.is_tiny else FULL
     rows_per_step = size["num_answers"] // {"sft": 1, "dpo": 2, "rloo": size["num_samples"]}[method]
-    rows = read_rows(method, size["num_steps"] * rows_per_step, size["max_characters"])
+    rows = read_rows(method, num_steps * rows_per_step, size["max_characters"])
     job: dict[str, Any] = {**size, "method": method, "model": str(model_folder(MODEL)), "learning_rate": 1e-5}
+    job["num_steps"] = num_steps
     job["batch_size"] = size["num_answers"] if method == "rloo" else rows_per_step
     job["rows"] = [rows[number] for number in shuffle_epoch(len(rows), 0, 0)]  # as our trainer draws them
-    (folder / "job.json").write_text(json.dumps(job))
-    (folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    command = [*OFFLINE, "CUDA_VISIBLE_DEVICES=", TOKENMILL, "run", write_recipe(job, folder), "--workers=1"]
-    command += ["--model", job["model"], "--data=rows.jsonl", "--run-dir", out]
-    if method == "rloo":
-        (folder / "reward.py").write_text(REWARD)
-        command.append("--reward=reward.py:vowels")
+    (setting.folder / "job.json").write_text(json.dumps(job))
+    (setting.folder / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (setting.folder / "reward.py").write_text(REWARD)
+    return job
 
-    own = measure(command, out)
+
+def run_own(setting: Setting, method: str, num_steps: int) -> tuple[Usage, list[float]]:
+    """Return the usage of our command, and each step's loss, or for RLOO its mean length of an answer."""
+    job = write_job(setting, method, num_steps)
+    out = setting.folder / "out"
+    command = [*OFFLINE, "CUDA_VISIBLE_DEVICES=", TOKENMILL, "run", write_recipe(job, setting.folder)]
+    command += ["--workers=1", "--model", job["model"], "--data=rows.jsonl", "--run-dir", out]
+    if method == "rloo":
+        command.append("--reward=reward.py:vowels")
+    usage = measure(command, out)
     [metrics] = out.glob(f"jobs/{METHODS[method][1]}-*/data/metrics/metrics*.jsonl")
     key = "length" if method == "rloo" else "loss"
-    ours = [record[key] for record in map(json.loads, metrics.read_text().splitlines()) if key in record]
-    peer = measure(
-        [*OFFLINE, *KEEP_FREED_MEMORY, setting.peers / "trl/bin/python", HERE / "trl_peer.py"], out
-    )
-    theirs = json.loads((out / "steps.json").read_text())
+    records = map(json.loads, metrics.read_text().splitlines())
+    return usage, [record[key] for record in records if key in record]
 
-    work = f"{method.upper()} at 135M parameters, {size['num_steps']} steps"
-    fields = {"peak_mb": [own.peak_mb, peer.peak_mb], "checked": {key: [ours, theirs]}}
-    return speed_row(work, own.seconds, peer.seconds, ok=is_same_work(method, ours, theirs), **fields)
+
+def run_peer(setting: Setting, method: str, num_steps: int) -> tuple[Usage, list[float]]:
+    """Return the usage of TRL's script, and the same values as ``run_own``."""
+    write_job(setting, method, num_steps)
+    out = setting.folder / "out"
+    script = [setting.peers / "trl/bin/python", HERE / "trl_peer.py"]
+    usage = measure([*OFFLINE, *KEEP_FREED_MEMORY, *script], out)
+    return usage, json.loads((out / "steps.json").read_text())
 
 
 def is_same_work(method: str, ours: list[float], theirs: list[float]) -> bool:
@@ -107,10 +123,14 @@ def is_same_work(method: str, ours: list[float], theirs: list[float]) -> bool:
     return all(math.isclose(*pair, rel_tol=MAX_LOSS_DIFFERENCE) for pair in zip(ours, theirs, strict=True))
 
 
-def measure_methods(setting: Setting) -> Iterator[Row]:
-    """Yield the rows of all methods."""
-    compile_kernels(*(recipe for recipe, _, _ in METHODS.values()))
-    if not setting.is_tiny:
-        measure_method(setting, "rloo", TINY)  # the warm-up: this method samples, scores and trains
-    for method in METHODS:
-        yield measure_method(setting, method, TINY if setting.is_tiny else FULL)
+def measure_method(method: str, setting: Setting) -> Iterator[Row]:
+    """Yield the row of one method."""
+    compile_kernels(METHODS[method][0])
+    sizes = TINY_STEPS if setting.is_tiny else STEPS
+    is_limited = method == "sft" and not setting.is_tiny
+    sides = [partial(run, setting, method) for run in (run_own, run_peer)]
+    own, peer = time_sides(sides, sizes, NUM_SFT_ROUNDS if is_limited else 1)
+    work = f"{method.upper()} at 135M parameters, {sizes.large} steps"
+    is_comparable = is_same_work(method, own.result, peer.result)
+    limits = SFT_LIMITS if is_limited else {}
+    yield speed_row(work, own, peer, setting, is_same_work=is_comparable, **limits)

@@ -1,7 +1,7 @@
-"""The headlines other than fine-tuning. docs/reference/performance.md says how the two sides differ.
+"""The headlines of extraction, evaluation and faults, and the inputs that all parts share.
 
-Each timed program first runs on a small input, which compiles its bytecode and kernels. A row's field
-``checked`` has the values by which it is ok.
+docs/reference/performance.md says how the two sides differ. A row's field ``checked`` has the values by which
+it is ok.
 """
 
 import gzip
@@ -10,90 +10,33 @@ import math
 import statistics
 import subprocess
 import sys
-from argparse import Namespace
 from collections.abc import Iterator
-from dataclasses import dataclass
 from importlib.metadata import version
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import hf_hub_download
-from tools.bench.commands import nanogpt
-from tools.bench.commands.__main__ import Bench, compare_training
-from tools.bench.data.crawl import crawled_pages
-from tools.bench.data.recipe import count_tokens, run_recipe
+from tools.bench.headlines.timing import Setting, Sizes, speed_row, time_sides
 from tools.compare.harness import model_folder
-from tools.lib.meter import KEEP_FREED_MEMORY, ONE_THREAD, measure
+from tools.lib.meter import KEEP_FREED_MEMORY, ONE_THREAD, Usage, measure
 from tools.lib.program import ROOT, TOKENMILL, Row, new_row, shared_data
 from tools.lib.runs import write_yaml
 
-from tokenmill.data.classifiers import language_id
 from tokenmill.evaluation.harness.catalog import package_folder
 
 HERE = Path(__file__).resolve().parent
 DATA = shared_data().resolve()
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 OFFLINE = ("env", *ONE_THREAD, "HF_HUB_OFFLINE=1")
-NUM_WARC_FILES = 6
-NUM_SAMPLE_PAGES = 40
-MAX_TOKEN_DIFFERENCE = 0.1
-"""The two sides have different releases of trafilatura, so their texts are not equal."""
 BEST_MODES = {"2.3.1": ("precision", "precision", "defaults")}
 """Release of trafilatura -> its best mode on each set of pages, as tools.compare.extraction finds it.
 Any other release runs in all modes, which takes four times as long."""
-NUM_QUESTIONS = 150
-
-
-@dataclass(frozen=True, kw_only=True)
-class Setting:
-    """A part's own folder, the folder of the peers, and the size."""
-
-    folder: Path
-    peers: Path
-    is_tiny: bool
-
-
-def speed_row(work: str, seconds: float, peer: float, **fields: Any) -> Row:
-    """Return the row of two commands' CPU times."""
-    return new_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), **fields)
+QUESTIONS = Sizes(4, 400, "questions")
+TINY_QUESTIONS = Sizes(2, 6, "questions")
 
 
 def compile_kernels(*recipes: str) -> None:
     """Compile now, since a warm-up ends its background compiler, and the timed run would pay for the rest."""
     subprocess.run([TOKENMILL, "compile", *recipes], check=True)
-
-
-def measure_crawl(setting: Setting) -> Iterator[Row]:
-    """Yield the rows of ``fineweb`` and ``web`` against FineWeb's pipeline in datatrove."""
-    compile_kernels("fineweb", "web")
-    language_id.obtain(is_needed=True, setting="language_model")
-    tokenizer = hf_hub_download("openai-community/gpt2", "tokenizer.json")
-    crawl = sorted(DATA.glob("crawl-data/**/*.warc.gz"))[:NUM_WARC_FILES]
-    sample = setting.folder / "sample.warc.gz"
-    sample.write_bytes(b"".join(page.records for page in islice(crawled_pages(crawl[0]), NUM_SAMPLE_PAGES)))
-    out = setting.folder / "out"
-    script = ["env", *ONE_THREAD, setting.peers / "datatrove/bin/python", HERE / "crawl_peer.py"]
-    inputs = [[sample]] if setting.is_tiny else [[sample], crawl]
-    for files in inputs:
-        runs = {recipe: run_recipe(out, ROOT, recipe, files, tokenizer) for recipe in ("fineweb", "web")}
-        peer = measure([*script, out, language_id.cache_path(), tokenizer, *files], out)
-    peer_tokens = count_tokens(out / "tokens", "*.ds")
-    num_bytes = sum(path.stat().st_size for path in inputs[-1])
-    works = {
-        "fineweb": f"`fineweb`: {num_bytes / 1e6:.1f} MB of crawl to tokens",
-        "web": "`web`, a different pipeline, on that crawl",
-    }
-    tolerance = 0.25 if setting.is_tiny else MAX_TOKEN_DIFFERENCE  # in the sample, a single page weighs much
-    for recipe, run in runs.items():
-        is_close = math.isclose(run["tokens"], peer_tokens, rel_tol=tolerance)
-        is_ok = is_close or (recipe == "web" and run["tokens"] > peer_tokens)
-        fields = {
-            "recipe": recipe,
-            "crawl_bytes": num_bytes,
-            "checked": {"tokens": [run["tokens"], peer_tokens]},
-        }
-        yield speed_row(works[recipe], run["cpu_seconds"], peer.seconds, ok=is_ok, **fields)
 
 
 def measure_extraction(setting: Setting) -> Iterator[Row]:
@@ -126,24 +69,6 @@ def measure_extraction(setting: Setting) -> Iterator[Row]:
         yield new_row(work, statistics.mean(scores), "F1", peer=peer, mode=mode, ok=peer > 0)
 
 
-def measure_pretraining(setting: Setting) -> Iterator[Row]:
-    """Yield the rows of two models against nanoGPT. Compiling would slow both sides of so short a run."""
-    num_steps = 2 if setting.is_tiny else nanogpt.NUM_STEPS
-    works = {"gpt2": f"pretraining a tiny GPT-2, {num_steps} steps", "llama": "our usual Llama of that size"}
-    options = Namespace(
-        only=["train"],
-        modes=["eager"],
-        model=list(works),
-        rounds=1,
-        data=DATA,
-        nanogpt=setting.peers / "nanoGPT",
-    )
-    rows = list(compare_training(Bench(options, setting.folder), num_steps))
-    for work, size, time in zip(works.values(), rows[::2], rows[1::2], strict=True):
-        checked = {"parameters": [size["value"], size["peer"]]}
-        yield speed_row(work, time["value"], time["peer"], checked=checked, ok=size["ok"])
-
-
 def measure_evaluation(setting: Setting) -> Iterator[Row]:
     """Yield the row of ``tokenmill evaluate`` against lm_eval, each with its own definition of ARC-Easy."""
     compile_kernels("evaluate")
@@ -159,22 +84,25 @@ def measure_evaluation(setting: Setting) -> Iterator[Row]:
     harness: list[object] = [*OFFLINE, *KEEP_FREED_MEMORY, f"HF_DATASETS_CACHE={out}/cache", sys.executable]
     harness += ["-m", "lm_eval", "run", "--model=hf", f"--model_args=pretrained={model},dtype=float32"]
     harness += ["--tasks", write_yaml(setting.folder / "task.yaml", task), "--device=cpu", "--batch_size=16"]
-    sizes = [6] if setting.is_tiny else [2, NUM_QUESTIONS]
-    for size in sizes:
-        questions.write_bytes(b"".join(lines[:size]))
-        own = measure(command, out)
+
+    def run_own(num_questions: int) -> tuple[Usage, tuple[float, int]]:
+        questions.write_bytes(b"".join(lines[:num_questions]))
+        usage = measure(command, out)
         [score] = json.loads((out / "headline.json").read_text())
-        peer = measure([*harness, "--output_path", out], out)
-    [path] = out.rglob("results_*.json")
-    results = json.loads(path.read_text())
-    checked = {
-        "acc_norm": [score["value"], results["results"]["local_arc"]["acc_norm,none"]],
-        "items": [score["num_items"], results["n-samples"]["local_arc"]["effective"]],
-    }
-    is_ok = all(math.isclose(*pair) for pair in checked.values())
-    yield speed_row(
-        f"evaluation, {sizes[-1]} questions", own.seconds, peer.seconds, checked=checked, ok=is_ok
-    )
+        return usage, (score["value"], score["num_items"])
+
+    def run_peer(num_questions: int) -> tuple[Usage, tuple[float, int]]:
+        questions.write_bytes(b"".join(lines[:num_questions]))
+        usage = measure([*harness, "--output_path", out], out)
+        [path] = out.rglob("results_*.json")
+        results = json.loads(path.read_text())
+        accuracy = results["results"]["local_arc"]["acc_norm,none"]
+        return usage, (accuracy, results["n-samples"]["local_arc"]["effective"])
+
+    sizes = TINY_QUESTIONS if setting.is_tiny else QUESTIONS
+    own, peer = time_sides([run_own, run_peer], sizes)
+    is_same_work = all(map(math.isclose, own.result, peer.result))
+    yield speed_row(f"evaluation, {sizes.large} questions", own, peer, setting, is_same_work=is_same_work)
 
 
 def measure_faults(setting: Setting) -> Iterator[Row]:
