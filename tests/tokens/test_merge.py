@@ -281,3 +281,16 @@ def test_shard_merge_from_object_store_gives_same_files_as_from_local_disk(
     task.shard = Shard(index=0, inputs={"tokens": pieces})
     run(config, task)
     assert {piece.name: Path(piece.url).read_bytes() for piece in outputs_of(task)} == wanted
+
+
+@pytest.mark.parametrize("dtype", [np.uint16, np.uint32, np.bool_])
+@pytest.mark.parametrize("gap", [0, 1 << 16])
+def test_gather_returns_short_and_long_documents_in_the_given_order(dtype: type, gap: int) -> None:
+    rng = np.random.default_rng(0)
+    lengths = rng.permutation(np.arange(1, 1100))  # every size below and around the limit of the bulk copy
+    ends = np.cumsum(lengths)
+    values = rng.integers(2 if dtype is np.bool_ else 60_000, size=ends[-1]).astype(dtype)
+    values.flags.writeable = False  # like a mapped shard
+    spans = rng.permutation(np.column_stack([ends - lengths, ends]))[:1000]
+    gathered = merge._gather(lambda start, end: values[start:end], spans, gap)
+    assert np.array_equal(gathered, np.concatenate([values[start:end] for start, end in spans]))

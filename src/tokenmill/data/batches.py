@@ -4,11 +4,15 @@ The block runner and other data jobs work batch by batch. This spreads the fixed
 (``guard``), timing and kernel calls over many documents.
 """
 
-from collections.abc import Iterable, Iterator
+import bisect
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import overload
 
 import orjson
 
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns, ReadItem
 
 __all__: list[str] = []
 
@@ -23,10 +27,21 @@ With smaller batches, the blocks' lookup tables would be evicted from the proces
 """
 
 
-def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DOCUMENTS) -> Iterator[Batch]:
+@overload
+def cut_batches(documents: Iterable[Document], max_documents: int = ...) -> Iterator[Batch]: ...
+
+
+@overload
+def cut_batches(documents: Iterable[ReadItem], max_documents: int = ...) -> Iterator[Sequence[Document]]: ...
+
+
+def cut_batches(
+    documents: Iterable[ReadItem], max_documents: int = MAX_BATCH_DOCUMENTS
+) -> Iterator[Sequence[Document]]:
     """Yield the documents in batches, limited by count and by size.
 
-    The input is consumed lazily: no document is read before its batch is requested.
+    The input is consumed lazily: no document is read before its batch is requested. Columns, which a reader
+    has already cut with ``cut_columns``, are a batch of their own.
 
     >>> [len(batch) for batch in cut_batches([Document("", "a" * 100_000)] * 4)]
     [3, 1]
@@ -34,6 +49,14 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
     batch: Batch = []
     size = 0
     for document in documents:
+        # Test for the usual type first, since ``isinstance`` is slow for an abstract sequence.
+        if type(document) is not Document and isinstance(document, DocumentColumns):
+            if batch:
+                yield batch
+            yield document
+            batch = []
+            size = 0
+            continue
         batch.append(document)
         if len(batch) < max_documents:
             if type(document) is Document:
@@ -41,7 +64,7 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
             else:  # a subclass, such as a web page whose bytes are decoded only on demand
                 size += _measure_page(document)
             if document.metadata:
-                size += _measure_metadata(document)
+                size += _measure_metadata(document.metadata)
             if size < MAX_BATCH_BYTES:
                 continue
         yield batch
@@ -51,18 +74,36 @@ def cut_batches(documents: Iterable[Document], max_documents: int = MAX_BATCH_DO
         yield batch
 
 
+def cut_columns(columns: DocumentColumns, max_documents: int) -> Iterator[DocumentColumns]:
+    """Yield the documents in batches with the limits of ``cut_batches``.
+
+    Each document counts with the mean size of the metadata, which is measured for all of them at once.
+    """
+    sizes: Iterable[int] = map(len, columns.texts)
+    if columns.metadata:
+        mean_bytes = _measure_metadata(columns.metadata) // len(columns)
+        sizes = map(mean_bytes.__add__, sizes)
+    offsets = list(itertools.accumulate(sizes, initial=0))
+    start = 0
+    while start < len(columns):
+        last_end = min(start + max_documents, len(columns))
+        end = bisect.bisect_left(offsets, offsets[start] + MAX_BATCH_BYTES, start + 1, last_end)
+        yield columns[start:end]
+        start = end
+
+
 def _measure_page(document: Document) -> int:
     """Return the size that a page counts for in a batch, without decoding the page."""
     content = document.content
     return len(content) if isinstance(content, str) else len(content) // _PAGE_FACTOR
 
 
-def _measure_metadata(document: Document) -> int:
-    """Return the size of a document's metadata in bytes.
+def _measure_metadata(metadata: object) -> int:
+    """Return the size of some metadata in bytes.
 
     The metadata counts towards the batch size because a short text may be the caption of a large image.
     """
     try:
-        return len(orjson.dumps(document.metadata))
+        return len(orjson.dumps(metadata))
     except orjson.JSONEncodeError:  # the writer will report it
         return MAX_BATCH_BYTES

@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import BinaryIO
 
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
 from tokenmill.data.formats.lines import read_lines_of
@@ -42,7 +43,7 @@ from tokenmill.run_folder.task.document_watch import (
 
 __all__: list[str] = []
 
-_Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
+_Read = Callable[[BinaryIO, ReadContext], Iterator[ReadItem]]
 _MAX_NAMED = 200  # skipped files that a note in the report lists
 _MAX_PROBED = 2000
 """Maximum number of random files to try when checking that enough of an input is readable.
@@ -102,7 +103,7 @@ def is_dispensable(found: FileType, survey: InputSurvey, config: ReaderConfig) -
     return config.input_kind == "documents" or (found.group == "table" and not _expects_rows(config))
 
 
-def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the readable documents of a file, and report the file if damage lost any of them."""
     with source.account.excusing_damage(source.piece):
         yield from read(file, source)
@@ -110,7 +111,7 @@ def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Itera
 
 def read_in_likely_encoding(
     read: _Read, found: FileType, file: BinaryIO, source: ReadContext
-) -> Iterator[Document]:
+) -> Iterator[ReadItem]:
     """Yield the documents of a CSV or JSON file, guessing the encoding where that is allowed.
 
     This is used for files in a folder of documents.
@@ -130,7 +131,7 @@ def read_in_likely_encoding(
         account.skip_file(piece, "unknown_encoding", "(save it as UTF-8)")
         return
     config = replace(source.config, encoding=find_superset(encoding))
-    for document in read(file, replace(source, config=config)):
+    for document in read(file, replace(source, config=config, max_column_rows=1)):
         account.note(f"guessed_{encoding}")
         yield document
 
@@ -153,7 +154,7 @@ def _expects_rows(config: ReaderConfig) -> bool:
 
 def read_rows_or_skip(
     read: _Read, survey_input: Callable[[], InputSurvey], file: BinaryIO, source: ReadContext
-) -> Iterator[Document]:
+) -> Iterator[ReadItem]:
     """Yield the documents of a file of rows, or skip the file if its rows have no text.
 
     The file is skipped only in a folder of documents. Surveying an input with very many files is costly, so
@@ -191,7 +192,7 @@ def _describe_columns(error: MissingColumnError) -> str:
     return f"(its columns: {shorten(error.got)}); to read one: --text-column NAME"
 
 
-def read_or_skip(read: _Read, found: FileType, file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_or_skip(read: _Read, found: FileType, file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of a file. A file without any is counted as skipped, not as broken."""
     account = source.account
     if found.format == "mediawiki":
@@ -209,7 +210,7 @@ def read_or_skip(read: _Read, found: FileType, file: BinaryIO, source: ReadConte
             trial.detail = _describe_columns(error)
 
 
-def _read_xml(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def _read_xml(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of a MediaWiki dump, and skip any other XML file."""
     file.seek(0)
     if b"<mediawiki" in file.read(_XML_HEAD_BYTES):

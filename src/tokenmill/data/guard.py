@@ -16,7 +16,7 @@ import re
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NoReturn, TypeVar
 
@@ -40,6 +40,7 @@ from tokenmill.run_folder.task.document_watch import (
 __all__: list[str] = []
 
 _Result = TypeVar("_Result")
+_Batch = TypeVar("_Batch", bound=Sequence[Document])
 OnSkip = Callable[[Document, DocumentFault], None]
 _MAX_EXAMPLES = 200
 _MAX_TRACEBACKS = 3
@@ -100,8 +101,8 @@ class DocumentGuard:
                 yield document, result
 
     def batches(
-        self, batches: Iterable[Batch], function: Callable[[Batch], _Result]
-    ) -> Iterator[tuple[Batch, _Result]]:
+        self, batches: Iterable[_Batch], function: Callable[[_Batch | Batch], _Result]
+    ) -> Iterator[tuple[_Batch | Batch, _Result]]:
         """Yield each batch with the function's result, skipping documents on which the function fails.
 
         The function must have no side effect when it fails. A batch that fails is repeated one document at a
@@ -116,7 +117,7 @@ class DocumentGuard:
             for document, result in self.each(batch, lambda document: function([document])):
                 yield [document], result
 
-    def _is_suspect(self, batch: Batch) -> bool:
+    def _is_suspect(self, batch: Sequence[Document]) -> bool:
         """Return whether a batch has a document to skip, or one that this attempt is to try alone."""
         trial = self._search.trial
         batch_start = self._watch.num_given[self._block]
@@ -130,7 +131,7 @@ class DocumentGuard:
             return True
         return bool(self._known) and any(document_key(document) in self._known for document in batch)
 
-    def _try_batch(self, batch: Batch, function: Callable[[Batch], _Result]) -> list[_Result]:
+    def _try_batch(self, batch: _Batch, function: Callable[[_Batch], _Result]) -> list[_Result]:
         """Run the function on a whole batch, and return a list that holds its result.
 
         The list is empty after an error that a document may have caused.

@@ -9,6 +9,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Iterator, Sequence
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 from tokenmill.data.batches import Batch
 from tokenmill.data.copy_ids import has_copies, original_id
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import list_field
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 
@@ -23,11 +25,12 @@ __all__ = ["choose_heldout", "is_chosen", "is_heldout"]
 
 _DOCUMENTS_PER_HELDOUT = 10  # filling up a minimum holds out at most 1 in 10 documents of a small corpus
 _MAX_GROUP_CHARACTERS = 1 << 22
+_Batch = TypeVar("_Batch", bound=Sequence[Document])
 
 
 def choose_heldout(
-    batches: Iterator[tuple[list[Document], Encoded]], share: float, min_documents: int
-) -> Iterator[tuple[list[Document], Encoded, NDArray[np.bool_]]]:
+    batches: Iterator[tuple[_Batch, Encoded]], share: float, min_documents: int
+) -> Iterator[tuple[_Batch, Encoded, NDArray[np.bool_]]]:
     """Yield each batch with a mask of its held-out documents.
 
     The hash of the ids selects ``share`` of the documents. If ``share`` is not 0, more are added to reach
@@ -38,7 +41,7 @@ def choose_heldout(
     num_heldout = 0
     added_ids: set[str] = set()
     for batch, encoded in batches:
-        ids = [document.id for document in batch]
+        ids = list_field(batch, "id")
         if has_copies(ids):
             ids = list(map(original_id, ids))  # a copy is held out if its original is
         heldout = _mark_chosen("heldout", ids, share)
@@ -59,7 +62,7 @@ def choose_heldout(
 
 
 def group_for_minimum(
-    batches: Iterator[tuple[Batch, Encoded]], max_documents: int
+    batches: Iterator[tuple[Sequence[Document], Encoded]], max_documents: int
 ) -> Iterator[tuple[Batch, Encoded]]:
     """Regroup the documents into the batches from which ``choose_heldout`` fills up its minimum.
 
@@ -83,14 +86,16 @@ def group_for_minimum(
         yield group, Encoded.of(token_ids)
 
 
-def without_heldout_copies(batches: Iterator[Batch], share: float, task: Task) -> Iterator[Batch]:
+def without_heldout_copies(
+    batches: Iterator[Sequence[Document]], share: float, task: Task
+) -> Iterator[Sequence[Document]]:
     """Yield the batches without the copies of held-out documents, and count those copies.
 
     Such copies belong in neither the training output nor the held-out output.
     """
     for batch in batches:
         kept = batch
-        if has_copies([document.id for document in batch]):
+        if has_copies(list_field(batch, "id")):
             kept = [document for document in batch if not _is_heldout_copy(document.id, share)]
         if len(kept) < len(batch):
             task.counters.add("heldout_copies_left_out", len(batch) - len(kept))

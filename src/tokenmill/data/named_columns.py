@@ -12,6 +12,7 @@ from dataclasses import replace
 import orjson
 
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.row_layout import RowLayout, find_free_name
 from tokenmill.errors import InputError
@@ -54,14 +55,15 @@ def configure_reader(piece: Piece, config: ReaderConfig) -> ReaderConfig:
     return replace(config, text_key=columns.text[0], more_text_keys=columns.text[1:])
 
 
-def add_partition_columns(documents: Iterator[Document], source: ReadContext) -> Iterator[Document]:
+def add_partition_columns(items: Iterator[ReadItem], source: ReadContext) -> Iterator[ReadItem]:
     """Return the documents of a file, with a column added for each partition folder like ``lang=de/``."""
     partitions = load_columns(source.piece.columns).partitions
     wanted = source.config.metadata_keys
     if wanted is not None:
         partitions = tuple(column for column in partitions if column.name in wanted)
     if not partitions or not source.account.reads_partitions():
-        return documents
+        return items
+    documents = (document for item in items for document in ([item] if isinstance(item, Document) else item))
     return (_add_to_document(document, partitions) for document in documents)
 
 

@@ -1,6 +1,6 @@
 """Read documents from input files of any supported format.
 
-The readers in this module are built on ``read_batches``. Its input is a list of *pieces*, which are byte
+The readers in this module are built on ``read_lazily``. Its input is a list of *pieces*, which are byte
 ranges of files. A piece owns the records that begin in its range, so the pieces of a file yield each record
 once. If a file cannot be split, the piece that starts at byte 0 reads all of it. An ``Account`` counts the
 records that were read, skipped or broken.
@@ -18,7 +18,7 @@ import itertools
 import os
 import pkgutil
 from array import array
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import BinaryIO, cast, get_args
 
@@ -29,6 +29,7 @@ from tokenmill import storage
 from tokenmill.data import folder
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch, cut_batches
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import ReadItem, list_field
 from tokenmill.data.formats.account import WholeInput
 from tokenmill.data.formats.office import office_worker
 from tokenmill.data.formats.pdf import pdf_worker
@@ -59,7 +60,7 @@ __all__ = [
     "report_reading",
 ]
 
-Read = Callable[[BinaryIO, ReadContext], Iterator[Document]]
+Read = Callable[[BinaryIO, ReadContext], Iterator[ReadItem]]
 _READERS: Mapping[Format, Read] = {
     record.name: pkgutil.resolve_name(record.reader) for record in FILE_FORMATS
 }
@@ -90,7 +91,7 @@ def read_as(
 
     Records are read one at a time, so that the counts in ``account`` are never ahead of the caller.
     """
-    for batch in read_batches(pieces, config, account, form=form, max_documents=1):
+    for batch in read_lazily(pieces, config, account, form=form, max_documents=1):
         yield from batch
 
 
@@ -102,9 +103,22 @@ def read_batches(
     form: RecordForm = "documents",
     max_documents: int = MAX_BATCH_DOCUMENTS,
 ) -> Iterator[Batch]:
-    """Yield the records of the pieces in batches. No batch spans two pieces.
+    """Yield the records of the pieces in batches. No batch spans two pieces."""
+    for batch in read_lazily(pieces, config, account, form=form, max_documents=max_documents):
+        yield batch if type(batch) is list else list(batch)
 
-    ``read_documents`` and the readers in ``data.rows`` are built on this function.
+
+def read_lazily(
+    pieces: Iterable[Piece],
+    config: ReaderConfig,
+    account: Account,
+    *,
+    form: RecordForm = "documents",
+    max_documents: int = MAX_BATCH_DOCUMENTS,
+) -> Iterator[Sequence[Document]]:
+    """Yield the batches of ``read_batches``, but leave uniform rows as ``DocumentColumns``.
+
+    All other readers are built on this function. It suits a job that only reads some fields of its documents.
     """
     account.is_strict = config.on_broken == "stop"
     account.broken_share = config.max_broken_share if config.max_broken_share < 1 else 0.0
@@ -183,7 +197,7 @@ def number_documents(
 
 
 def _skip_removed(
-    batches: Iterator[Batch], match: Callable[[Document], object], account: Account
+    batches: Iterator[Sequence[Document]], match: Callable[[Document], object], account: Account
 ) -> Iterator[Batch]:
     """Yield the batches without the documents that a removal rule matches, which count as skipped."""
     for batch in batches:
@@ -201,7 +215,7 @@ def _read_pieces(
     account: Account,
     make_context: Callable[..., ReadContext],
     max_documents: int = 1,
-) -> Iterator[Batch]:
+) -> Iterator[Sequence[Document]]:
     """Choose a reader for each piece, and yield the piece's documents in batches."""
     progress = account.progress
     no_survey = InputSurvey()  # placeholder until the first file that needs a survey of the whole input
@@ -233,10 +247,10 @@ def _read_pieces(
             # A piece beyond the file's real end is empty and is left out. A file's first piece is read even
             # if it is empty.
             if piece.start < piece.end or planned_piece.start == 0:
-                source = make_context(piece=piece, account=account, config=config)
-                documents = add_partition_columns(read(file, source), source)
                 # With a limit, each batch has one record, so that all jobs stop at the same record.
-                batches = cut_batches(documents, 1 if config.max_piece_records else max_documents)
+                max_rows = 1 if config.max_piece_records else max_documents
+                source = make_context(piece=piece, account=account, config=config, max_column_rows=max_rows)
+                batches = cut_batches(add_partition_columns(read(file, source), source), max_rows)
                 batches = itertools.islice(batches, config.max_piece_records or None)
                 yield from progress.follow(batches, planned_piece, file, len) if progress else batches
     if progress:
@@ -332,14 +346,16 @@ def open_piece(piece: Piece) -> Iterator[tuple[BinaryIO, Piece]]:
         yield file, replace(piece, start=min(piece.start, end), end=end, num_bytes=size)
 
 
-def _check_ids(batches: Iterator[Batch], config: ReaderConfig, account: Account) -> Iterator[Batch]:
+def _check_ids(
+    batches: Iterator[Sequence[Document]], config: ReaderConfig, account: Account
+) -> Iterator[Sequence[Document]]:
     """Yield the batches unchanged, and check for duplicate ids at the end.
 
     This takes 8 bytes of memory per document.
     """
     id_hashes = array("q")
     for batch in batches:
-        id_hashes.fromlist([hash(document.id) for document in batch])
+        id_hashes.fromlist(list(map(hash, list_field(batch, "id"))))
         yield batch
     ordered = np.sort(np.frombuffer(id_hashes, np.int64))  # much faster than the hash table of np.unique
     num_duplicates = int(np.count_nonzero(ordered[1:] == ordered[:-1]))

@@ -12,23 +12,24 @@ Text is encoded with the fast ``gigatoken`` library where possible, and otherwis
 import contextlib
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.config.values import added, check_range
-from tokenmill.data.batches import Batch, cut_batches
+from tokenmill.data.batches import cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input, encode_repositories
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import list_field, list_file_indices
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_batches, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
-from tokenmill.data.text.html_detection import is_html
+from tokenmill.data.text.html_detection import find_html
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.data.vocabulary.tokenizer_training import (
     TrainTokenizerConfig,
@@ -263,7 +264,7 @@ def run(config: TokenizeConfig, task: Task) -> None:
     sources = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
     account = account_of(task)
     for source, pieces in sources.items():
-        batches = read_batches(pieces, config.reader, account, max_documents=config.batch_documents)
+        batches = read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
         _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", batches)
     count_broken(task, account)
 
@@ -295,7 +296,7 @@ def _end_of_text(tokenizer: Tokenizer) -> str:
 
 
 def _write_shards(
-    config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Batch]
+    config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Sequence[Document]]
 ) -> None:
     """Encode the batches, and write one training shard and one held-out shard."""
     # A job that an earlier release started stores no provenance. If a repair changed the bytes of its shards,
@@ -335,7 +336,7 @@ def _write_shards(
 
 def _add_chosen(
     output: ShardOutput,
-    batch: list[Document],
+    batch: Sequence[Document],
     encoded: Encoded,
     mask: NDArray[np.bool_] | None,
     chosen: NDArray[np.bool_],
@@ -345,11 +346,20 @@ def _add_chosen(
         return
     lengths = encoded.count_ids()
     chosen = chosen & (lengths > 0)  # skip empty documents, since a shard's end offsets must increase
-    selected = encoded if chosen.all() else encoded.select(chosen)
+    is_whole_batch = chosen.all()
+    selected = encoded if is_whole_batch else encoded.select(chosen)
     selected_mask = None if mask is None else mask[np.repeat(chosen, lengths)]
     output.add(selected.ids, selected.ends, selected_mask)
-    if output.provenance:
-        output.provenance.add_documents(list(itertools.compress(batch, chosen.tobytes())))
+    if not output.provenance:
+        return
+    columns: list[Iterable[Any]] = [
+        list_field(batch, "id"),
+        list_field(batch, "url"),
+        list_file_indices(batch),
+    ]
+    if not is_whole_batch:
+        columns = [itertools.compress(column, chosen.tobytes()) for column in columns]
+    output.provenance.add_columns(*columns)
 
 
 def encode_documents(
@@ -364,12 +374,13 @@ def encode_documents(
         batches = _read_shard(task, config)
     else:
         batches = cut_batches(without_removed(task, documents), config.batch_documents)
-    yield from _encode_batches(task, config, tokenizer, batches)
+    for batch, encoded in _encode_batches(task, config, tokenizer, batches):
+        yield list(batch), encoded
 
 
 def _encode_batches(
-    task: Task, config: TokenizeConfig, tokenizer: Tokenizer, batches: Iterator[Batch]
-) -> Iterator[tuple[Batch, Encoded]]:
+    task: Task, config: TokenizeConfig, tokenizer: Tokenizer, batches: Iterator[Sequence[Document]]
+) -> Iterator[tuple[Sequence[Document], Encoded]]:
     """Yield each batch's valid documents with their token ids, and report the encoders at the end."""
     encoder = _BatchEncoder(task, config, tokenizer)
     batches = without_heldout_copies(batches, config.heldout_share, task)
@@ -395,11 +406,11 @@ class _BatchEncoder:
         self.num_bytes = 0
         self.num_slow_bytes = 0
 
-    def encode(self, batch: Batch) -> tuple[Batch, Encoded]:
+    def encode(self, batch: Sequence[Document]) -> tuple[Sequence[Document], Encoded]:
         """Return the documents whose text is valid Unicode, and their ids."""
         tokenizer = self._tokenizer
         valid, utf8, errors = _encode_utf8(batch)
-        texts = [document.text for document in valid]
+        texts = list_field(valid, "text")
         if texts and self._num_checked < _CHECKED_TEXTS:
             self._check(texts)
         slow_before = tokenizer.num_slow_bytes
@@ -465,8 +476,8 @@ def _find_appended_ids(tokenizer: Tokenizer) -> list[int]:
 
 def _count_raw_pages(batch: Sequence[Document]) -> int:
     """Count the documents that are raw HTML. Source files are exempt, since their markup is wanted."""
-    with_tags = [document for document in batch if "<" in document.text]
-    return sum(is_html(document.text) and "repository" not in document.metadata for document in with_tags)
+    pages = find_html(list_field(batch, "text"))
+    return sum("repository" not in batch[index].metadata for index in pages)
 
 
 def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
@@ -480,8 +491,10 @@ def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
         task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
 
 
-def _encode_utf8(batch: Batch) -> tuple[Batch, list[bytes], list[str]]:
+def _encode_utf8(batch: Sequence[Document]) -> tuple[Sequence[Document], list[bytes], list[str]]:
     """Return the documents whose text can be encoded as UTF-8, those bytes, and the error messages."""
+    with contextlib.suppress(UnicodeEncodeError):
+        return batch, list(map(str.encode, list_field(batch, "text"))), []
     valid = []
     utf8 = []
     errors = []
@@ -539,10 +552,10 @@ def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.b
     return in_span
 
 
-def _read_shard(task: Task, config: TokenizeConfig) -> Iterator[Batch]:
+def _read_shard(task: Task, config: TokenizeConfig) -> Iterator[Sequence[Document]]:
     account = account_of(task)
     pieces = task.inputs(config.documents_input)
-    yield from read_batches(pieces, config.reader, account, max_documents=config.batch_documents)
+    yield from read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
     count_broken(task, account)
 
 

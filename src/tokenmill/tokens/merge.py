@@ -63,6 +63,10 @@ _LOCAL_GAP = 1 << 16
 _REMOTE_GAP = 1 << 20
 _MAX_READ = 1 << 24
 """Approximate limit on the tokens of one read."""
+_MAX_SHORT_BYTES = 1 << 10
+"""Shorter documents are copied many at a time, since a slice in Python costs more than their bytes."""
+_MIN_BULK_DOCUMENTS = 512
+"""A read with fewer documents copies them one by one, which saves the fixed cost of NumPy's calls."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -530,17 +534,47 @@ def _gather(read: Callable[[int, int], NDArray[Any]], spans: Array, gap: int) ->
     rows = np.column_stack([spans, ends])[order]
     starts_new_read = (rows[1:, 0] - rows[:-1, 1] > gap) | (np.diff(rows[:, 0] // _MAX_READ) > 0)
     gathered = np.empty(ends[-1], read(0, 0).dtype)
-    # A slice of a memoryview costs much less than one of an array, which matters for short documents.
-    target = gathered.view(np.uint8).data
+    target = gathered.view(np.uint8)
     item_bytes = gathered.itemsize
-    # From here on, all positions are in bytes. Each turn of the outer loop is one read.
-    lows, highs, target_ends = (rows.T * item_bytes).tolist()
+    # From here on, all positions are in bytes. Each turn of the loop is one read.
+    rows *= item_bytes
     for first, last in pairwise([0, *(np.flatnonzero(starts_new_read) + 1).tolist(), len(rows)]):
-        offset = lows[first]
-        block = read(offset // item_bytes, highs[last - 1] // item_bytes).view(np.uint8).data
-        for low, high, end in zip(lows[first:last], highs[first:last], target_ends[first:last], strict=True):
-            target[end - high + low : end] = block[low - offset : high - offset]
+        offset = int(rows[first, 0])
+        block = read(offset // item_bytes, int(rows[last - 1, 1]) // item_bytes).view(np.uint8)
+        moves = rows[first:last]
+        if len(moves) >= _MIN_BULK_DOCUMENTS:
+            is_short = moves[:, 1] - moves[:, 0] < _MAX_SHORT_BYTES
+            _copy_in_bulk(block, offset, target, moves[is_short])
+            moves = moves[~is_short]
+        # A slice of a memoryview costs much less than one of an array.
+        block_bytes = block.data
+        target_bytes = target.data
+        for low, high, end in moves.tolist():
+            target_bytes[end - high + low : end] = block_bytes[low - offset : high - offset]
     return gathered
+
+
+def _copy_in_bulk(block: NDArray[np.uint8], offset: int, target: NDArray[np.uint8], moves: Array) -> None:
+    """Copy byte ranges from a block that starts at ``offset``. ``moves`` has the rows of ``_gather``.
+
+    NumPy copies many items of one width at once. A range with at least that width and less than twice as much
+    is covered by two items: one at its start, and one at its end.
+    """
+    lows, highs, target_ends = moves.T
+    sizes = highs - lows
+    num_bits = np.frexp(sizes)[1]
+    for exponent in np.flatnonzero(np.bincount(num_bits)[1:]).tolist():
+        width = 1 << exponent
+        chosen = np.flatnonzero(num_bits == exponent + 1)
+        # The two items of a range are copied in a row, while its memory is in the processor's cache.
+        starts = np.column_stack([lows[chosen], highs[chosen] - width])
+        target_starts = starts + (target_ends[chosen] - highs[chosen])[:, None]
+        _view_overlapping(target, width)[target_starts] = _view_overlapping(block, width)[starts - offset]
+
+
+def _view_overlapping(data: NDArray[np.uint8], width: int) -> NDArray[np.void]:
+    """Return a view whose item i consists of the ``width`` bytes that start at byte i."""
+    return np.ndarray(len(data) - width + 1, f"V{width}", data, strides=(1,))
 
 
 def _label_mask(shard: TokenShard, start: int, end: int) -> NDArray[np.bool_]:

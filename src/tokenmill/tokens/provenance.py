@@ -175,9 +175,17 @@ class ProvenanceWriter:
 
     def add_documents(self, documents: Sequence[_Named]) -> None:
         """Record the ids, URLs and source files of the shard's next documents."""
-        self._ids += [document.id for document in documents]
-        self._urls += [document.url for document in documents]
-        self._files += [document.file_index for document in documents]
+        self.add_columns(
+            [document.id for document in documents],
+            [document.url for document in documents],
+            [document.file_index for document in documents],
+        )
+
+    def add_columns(self, ids: Iterable[str], urls: Iterable[str], file_indices: Iterable[int]) -> None:
+        """Record the shard's next documents like ``add_documents``, given a column for each field."""
+        self._ids += ids
+        self._urls += urls
+        self._files += file_indices
         while len(self._ids) >= _BLOCK_ROWS:
             self._flush_documents()
 

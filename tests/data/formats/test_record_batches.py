@@ -8,8 +8,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tokenmill.data.document import to_line
-from tokenmill.data.formats import columns, jsonl
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.document_columns import DocumentColumns, list_field, list_file_indices
+from tokenmill.data.formats import columns, jsonl, lines, record_batches
+from tokenmill.data.readers import Account, ReaderConfig, read_batches, read_documents, read_lazily
 from tokenmill.data.rows import find_whole_piece
 from tokenmill.data.text.plain import encode_plain_forms
 
@@ -53,6 +54,20 @@ def read(path, config, mode):
     return found, account.broken, account.skipped, account.noted
 
 
+def read_in_batches(path, config, mode):
+    """Return the result of ``read``, but from batches of five, and without the running count."""
+    account = Account(keeps_rows=lambda: mode != "none", returns_table=lambda: mode == "whole")
+    found = []
+    for batch in read_batches([find_whole_piece(str(path))], config, account, max_documents=5):
+        assert type(batch) is list
+        assert 1 <= len(batch) <= 5
+        for document in batch:
+            document.annotate({"n": len(found)})
+            found.append((to_line(document), document.key))
+        assert account.documents == len(found)
+    return found, account.broken, account.skipped, account.noted
+
+
 @pytest.mark.parametrize(("module", "name"), [(jsonl, "a.jsonl"), (columns, "a.parquet")])
 def test_columnar_batch_reading_gives_the_same_documents_as_reading_row_by_row(
     tmp_path, monkeypatch, module, name
@@ -60,6 +75,7 @@ def test_columnar_batch_reading_gives_the_same_documents_as_reading_row_by_row(
     draw = random.Random(0)
     path = tmp_path / name
     is_uniform = module.is_uniform
+    monkeypatch.setattr(record_batches, "_MIN_COLUMN_ROWS", 1)
     verdicts = []
     for _ in range(150):
         rows = draw_rows(draw)
@@ -75,4 +91,55 @@ def test_columnar_batch_reading_gives_the_same_documents_as_reading_row_by_row(
             patch.setattr(module, "is_uniform", lambda *given: verdicts.append(is_uniform(*given)))
             one_by_one = read(path, *options)
         assert read(path, *options) == one_by_one, (rows, options)
+        documents, *counts = one_by_one
+        expected = ([document[:2] for document in documents], *counts)
+        assert read_in_batches(path, *options) == expected, (rows, options)
     assert min(verdicts.count(True), verdicts.count(False)) > 30
+
+
+def test_uniform_rows_stay_columns_and_keep_their_order_around_broken_lines(tmp_path, monkeypatch):
+    monkeypatch.setattr(lines, "BLOCK_BYTES", 1 << 13)
+    rows = [
+        {"id": number, "text": f"é {number}", "url": f"u{number}", "n": -number} for number in range(3000)
+    ]
+    text = [json.dumps(row) for row in rows]
+    text[700] = '{"id": 700, "text": "cut'
+    text[2000] = '{"id": 2000, "text": null}'
+    del rows[2000], rows[700]
+    (tmp_path / "a.jsonl").write_text("\ufeff" + "\n".join(text))
+    account = Account()
+    batches = list(read_lazily([find_whole_piece(str(tmp_path / "a.jsonl"))], ReaderConfig(), account))
+    assert (account.documents, account.broken, account.skipped) == (2998, {"json": 1}, {"empty": 1})
+    assert sum(len(batch) for batch in batches if type(batch) is DocumentColumns) > 2500
+    assert len(batches) < 30  # a line that spans two blocks is not a batch of its own
+    for name in ("id", "text", "url"):
+        assert [value for batch in batches for value in list_field(batch, name)] == [
+            str(row[name]) for row in rows
+        ]
+    assert [document.metadata for batch in batches for document in batch] == [{"n": row["n"]} for row in rows]
+    for batch in batches:
+        assert (batch[0], batch[-1]) == (next(iter(batch)), list(batch)[-1])
+        assert list_file_indices(batch) == [0] * len(batch)
+
+
+@pytest.mark.parametrize("column", ["text", "image"])
+def test_batches_of_columns_are_limited_by_size(tmp_path, column):
+    pq.write_table(pa.table({"text": [""] * 100} | {column: ["a" * 10_000] * 100}), tmp_path / "a.parquet")
+    batches = read_lazily([find_whole_piece(str(tmp_path / "a.parquet"))], ReaderConfig(), Account())
+    assert list(map(len, batches)) == [27, 27, 27, 19]  # 27 rows are the first to exceed 256 KiB
+
+
+def test_rows_with_the_same_keys_in_another_order_are_not_columns():
+    rows = [{"a": 1, "b": 2}] * 8
+    assert record_batches.find_columns(rows) == {"a": [1] * 8, "b": [2] * 8}
+    assert not record_batches.find_columns([*rows, {"b": 2, "a": 1}])
+    assert not record_batches.find_columns([*rows, {"a": 1}, {"b": 2}])
+
+
+@pytest.mark.parametrize("usual", [1, 0.5, None, "a", [1]])
+@pytest.mark.parametrize(("number", "expected"), [(2**63, 0), (2**64, 1), (-(2**63) - 1, 1), ([2**70], 1)])
+def test_number_beyond_64_bits_is_counted_among_uniform_rows(tmp_path, usual, number, expected):
+    rows = [{"text": "a", "n": value} for value in [usual] * 20 + [number]]
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    *_, noted = read(tmp_path / "a.jsonl", ReaderConfig(), "whole")
+    assert noted.get("number_beyond_64_bits", 0) == expected

@@ -2,10 +2,12 @@
 
     python -m tools.bench.commands DATA --peer VENV/bin/python --nanogpt CHECKOUT
     python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens dedup --formats jsonl --rounds 1
+    python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens --marginal --sizes short
     python -m tools.bench.commands DATA --nanogpt CHECKOUT --only train --modes eager compiled
 
 A time is the CPU time of all processes of a command, with warm caches, as the median of the rounds. In each
-round the two sides take turns. peer.py has the baselines, and says what they leave out. Their
+round the two sides take turns. A marginal time leaves out start-up: it is the time for the large input minus
+the time for three rows. peer.py has the baselines, and says what they leave out. Their
 environment needs daft, rensa, gigatoken, orjson, zstandard, fastwarc, resiliparse and fasttext.
 The datatrove script runs in this one, which then needs warcio, faust-cchardet, python-magic, fasteners and
 fasttext-numpy2-wheel. nanogpt.py says what is equal in the two training runs.
@@ -21,7 +23,7 @@ from pathlib import Path
 
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
-from tools.bench.commands.inputs import write_crawl, write_texts
+from tools.bench.commands.inputs import ROWS_PER_FILE, write_crawl, write_texts, write_three_rows
 from tools.lib.meter import measure
 from tools.lib.program import (
     ROOT,
@@ -40,6 +42,12 @@ from tools.lib.shakespeare import split
 Command = Sequence[object]
 RELEASE = next(release for release in RELEASES if release.name == "0.6")
 LIMITS = {("tokens", "long"): 2.5, ("tokens", "short"): 3, ("dedup", "long"): 1.1, ("dedup", "short"): 2.8}
+MARGINAL_LIMITS_AND_AIMS = {
+    ("tokens", "long"): (1.3, 1),
+    ("tokens", "short"): (1.7, 1),
+    ("dedup", "long"): (0.7, 0.5),
+    ("dedup", "short"): (1.3, 0.9),
+}
 WORKS = ("tokens", "dedup", "web", "start", "datatrove", "train")
 MAX_PROCESS_MB = 500
 
@@ -61,6 +69,7 @@ class Bench:
             write_texts(options.data, work)
             write_crawl(options.data, work)
             unpack(ROOT, RELEASE, work / "release")
+        write_three_rows(work)
 
     def tokenmill(self, *words: object, is_release: bool = False) -> Command:
         """Return a command of this checkout, or of the release."""
@@ -139,19 +148,37 @@ def compare_with_release(bench: Bench, recipe: str, files: str) -> Row:
 
 def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
     """Yield the rows of `tokens` or `dedup`."""
-    bench.measure(bench.plain(recipe, "three.jsonl"))
-    yield compare_with_release(bench, recipe, "short-0.jsonl")
-    for size in ("long", "short"):
+    for ending in bench.options.formats:  # warm the caches of both sides
+        bench.measure(bench.plain(recipe, f"three.{ending}"))
+        bench.measure(bench.own(recipe, f"three.{ending}"))
+    if not bench.options.marginal:
+        yield compare_with_release(bench, recipe, "short-0.jsonl")
+    for size in bench.options.sizes:
         for ending in bench.options.formats:
-            name = f"{recipe}, {size}, {ending}"
-            files = f"{size}-*.{ending}"
-            peer, own = bench.take_turns(bench.plain(recipe, files), bench.own(recipe, files))
-            yield time_row(name, own, peer, LIMITS[recipe, size])
-            yield bench.memory_row(name)
+            yield from compare_on_files(bench, recipe, size, ending)
+    if not bench.options.marginal:
+        bench.measure(bench.own(recipe, "huge.jsonl"))
+        yield bench.memory_row(f"{recipe}, documents of 10 MB")
+
+
+def compare_on_files(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:
+    """Yield the rows of `tokens` or `dedup` for one size of documents in one format."""
+    name = f"{recipe}, {size}, {ending}"
+    files = f"{size}-*.{ending}"
+    tiny = f"three.{ending}"
+    peer_tiny, own_tiny, peer, own = bench.take_turns(
+        bench.plain(recipe, tiny),
+        bench.own(recipe, tiny),
+        bench.plain(recipe, files),
+        bench.own(recipe, files),
+    )
+    limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
+    yield time_row(name, own, peer, LIMITS[recipe, size])
+    yield time_row(f"{name}, marginal", own - own_tiny, peer - peer_tiny, limit) | {"aim": aim}
+    yield bench.memory_row(name)
+    if not bench.options.marginal and ending == bench.options.formats[-1]:
         tenth = bench.measure(bench.own(recipe, files.replace("*", "0")))
         yield time_row(f"{name}, over a tenth of it", own, tenth, 11)
-    bench.measure(bench.own(recipe, "huge.jsonl"))
-    yield bench.memory_row(f"{recipe}, documents of 10 MB")
 
 
 def compare_web(bench: Bench) -> Iterator[Row]:
@@ -234,6 +261,10 @@ def main() -> int:
     parser.add_argument("--model", nargs="+", choices=nanogpt.MODELS, default=["gpt2"], help="ours, of train")
     parser.add_argument("--only", nargs="+", choices=WORKS, default=WORKS)
     parser.add_argument("--formats", nargs="+", choices=("parquet", "jsonl"), default=("parquet", "jsonl"))
+    parser.add_argument("--sizes", nargs="+", choices=ROWS_PER_FILE, default=list(ROWS_PER_FILE))
+    parser.add_argument(
+        "--marginal", action="store_true", help="of tokens and dedup, run only what the marginal times need"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--work", type=Path, help="a folder that keeps the inputs for the next call")
     options = parser.parse_args()

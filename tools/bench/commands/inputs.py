@@ -37,7 +37,14 @@ def write_texts(data: Path, folder: Path) -> None:
             pq.write_table(table, folder / f"{name}-{number}.parquet", row_group_size=len(rows) // 10)
     huge = [{"text": "".join(rng.choices(sentences, k=100_000))[:10_000_000]} for _ in range(5)]
     _write_lines(folder / "huge.jsonl", huge)
-    _write_lines(folder / "three.jsonl", rows[:3])
+
+
+def write_three_rows(folder: Path) -> None:
+    """Write three of the short rows in both formats. A command's time for them is its start-up."""
+    with (folder / f"short-{NUM_FILES - 1}.jsonl").open("rb") as file:
+        rows = [orjson.loads(file.readline()) for _ in range(3)]
+    _write_lines(folder / "three.jsonl", rows)
+    pq.write_table(pa.Table.from_pylist(rows), folder / "three.parquet")
 
 
 def _make_rows(name: str, number: int, sentences: list[str], rng: random.Random) -> list[dict[str, Any]]:

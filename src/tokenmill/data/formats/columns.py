@@ -29,10 +29,11 @@ import orjson
 
 from tokenmill import storage
 from tokenmill.data.document import Document, EncodedDocument
+from tokenmill.data.document_columns import Columns, ReadItem, list_records
 from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.declared_types import describe_columns
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
-from tokenmill.data.formats.record_batches import Columns, build_uniform, is_uniform, list_records
+from tokenmill.data.formats.record_batches import build_uniform, count_each, count_uniform, is_uniform
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.listing.file_columns import load_columns
@@ -188,7 +189,7 @@ def number_names(names: Sequence[str]) -> list[str]:
     return unique
 
 
-def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_parquet(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of the Parquet row groups that begin in a shard's byte range.
 
     Raises:
@@ -240,7 +241,7 @@ def _find_start_byte(group: Any, num_bytes: int) -> int:
 
 def _read_row_group(
     table: Any, index: int, row: int, source: ReadContext, file: _ErrorRecordingFile
-) -> Iterator[Document]:
+) -> Iterator[ReadItem]:
     """Yield the documents of row group ``index``, whose first row has the number ``row``."""
     group = table.metadata.row_group(index)
     rows_per_batch = max(1, min(_MAX_ROWS, _BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
@@ -270,7 +271,7 @@ def _select_columns(names: Sequence[str], source: ReadContext) -> list[str]:
     return [name for name in names if name in keys or name in config.metadata_keys]
 
 
-def read_arrow(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_arrow(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of a shard's record batches in an Arrow IPC file or stream.
 
     Raises:
@@ -291,7 +292,7 @@ def read_arrow(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
 
 def _read_batches(
     batches: Iterator[tuple[int, Any]], source: ReadContext, is_split: bool
-) -> Iterator[Document]:
+) -> Iterator[ReadItem]:
     """Yield the documents of the batches in the shard's byte range, and count damaged batches.
 
     Without ``is_split``, all batches of the file are read.
@@ -370,7 +371,7 @@ def _list_arrow_errors() -> tuple[type[Exception], ...]:
     return (arrow.ArrowException, OSError, EOFError, UnicodeDecodeError)  # the last for column names
 
 
-def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[Document]:
+def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of a batch, whose first row has the number ``row``."""
     names = number_names(batch.schema.names) if source.account.reads_whole_files() else batch.schema.names
     text_key = source.config.text_key
@@ -388,12 +389,12 @@ def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[Docu
             columns_by_name[text_key] = [data.decode() for data in raw_texts]
         yield from _build_row_by_row(columns_by_name, positions, source)
     elif raw_texts:
-        documents = build_uniform(columns_by_name, positions, source, EncodedDocument)
+        documents = build_uniform(columns_by_name, positions, source).build_documents(EncodedDocument)
         for document, data in zip(documents, raw_texts, strict=True):
             cast(EncodedDocument, document).set_utf8(data)
-            yield document
+        yield from count_each(documents, source)
     else:
-        yield from build_uniform(columns_by_name, positions, source)
+        yield from count_uniform(build_uniform(columns_by_name, positions, source), source)
 
 
 def _convert_columns(

@@ -7,13 +7,14 @@ line, go to the lenient parser in ``json_text``. A *piece* is the byte range of 
 import contextlib
 import itertools
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, BinaryIO
 
 import orjson
 
-from tokenmill.data.document import Document, is_documents_file
+from tokenmill.data.document import is_documents_file
+from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
 from tokenmill.data.formats.lines import Line, LineBatch, read_frame_lines, read_line_batches, stored_text
@@ -22,8 +23,8 @@ from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.record_batches import (
     RecordBatch,
     build_uniform,
+    count_uniform,
     find_columns,
-    has_only,
     is_uniform,
 )
 from tokenmill.data.formats.text_cells import CellFinder, join_cells
@@ -39,7 +40,7 @@ Record = tuple[int, Any]
 """A JSON value and its offset in the text, as (offset, value)."""
 
 
-def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
+def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of the JSON records that begin in a shard's byte range of a file.
 
     Raises:
@@ -60,9 +61,9 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
             if type(value) is dict and len(column_names) < _MAX_COLUMNS:
                 column_names |= dict.fromkeys(list_columns(value))
         documents = _build_documents(batch, source)
-        if first_document := next(documents, None):
+        if first_item := next(documents, None):
             column_names.clear()
-            yield first_document
+            yield first_item
             yield from documents
             break
     # Read the batches that are left after the first document.
@@ -78,14 +79,13 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
             source.account.why_no_text = error
 
 
-def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[Document]:
+def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[ReadItem]:
     """Build the documents of a batch, column by column if its records are uniform, or one by one."""
     columns = find_columns(batch.values)
-    # A batch that holds only strings cannot have a number beyond 64 bits.
-    if source.returns_table and not has_only(str, itertools.chain(*columns.values())):
+    if source.returns_table and (not columns or any(map(_may_have_huge_number, columns.values()))):
         _count_huge_numbers(batch, source)
     if is_uniform(columns, source):
-        return build_uniform(columns, batch.positions, source)
+        return count_uniform(build_uniform(columns, batch.positions, source), source)
     return filter(None, map(source.document, batch.values, batch.positions, itertools.repeat("text byte")))
 
 
@@ -147,6 +147,14 @@ def _has_text_at(record: dict[str, Any], key: str) -> bool:
     return key in record or bool(join_cells(CellFinder(record, [key]).cells))
 
 
+def _may_have_huge_number(column: Sequence[Any]) -> bool:
+    """Return whether a column needs ``_count_huge_numbers``, which is slow."""
+    kinds = set(map(type, column))
+    if kinds <= {int, float}:
+        return bool(max(map(abs, column)) >= 1 << 63)
+    return not kinds <= {str, bool, type(None)}
+
+
 def _count_huge_numbers(batch: RecordBatch, source: ReadContext) -> None:
     for value in batch.values:
         try:
@@ -202,10 +210,9 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
 
 def _parse_until_error(lines: Iterator[bytes]) -> list[Any]:
     """Parse lines up to the first that is not strict JSON. That line is consumed too."""
-    values = []
+    values: list[Any] = []
     with contextlib.suppress(orjson.JSONDecodeError):
-        for line in lines:
-            values.append(orjson.loads(line))  # noqa: PERF401 - what came before an error counts
+        values.extend(map(orjson.loads, lines))  # the list keeps the values that came before an error
     return values
 
 

@@ -73,12 +73,13 @@ def _split_block(block: bytes, partial: "_PartialLine") -> Iterator[LineBatch]:
     """Yield the lines that end in a block, and leave an unfinished last line in ``partial``."""
     # First complete the line that began before this block.
     start = 0
+    completed = None
     if partial.num_bytes or partial.is_skipped:
         line_end = block.find(b"\n")
         partial.add(block if line_end < 0 else block[:line_end])
         if line_end < 0:
             return
-        yield from partial.line()
+        completed = next(partial.line(), None)
         start = line_end + 1
 
     text = io.BytesIO(block)
@@ -87,14 +88,21 @@ def _split_block(block: bytes, partial: "_PartialLine") -> Iterator[LineBatch]:
         unfinished = b"" if lines[-1].endswith(b"\n") else lines.pop()
         positions = list(itertools.accumulate(map(len, lines), initial=partial.position))
         partial.position = positions.pop()  # the offset after the last complete line
+        if completed:  # as a batch of its own, that line would cost as much as hundreds of others
+            positions[:0] = completed.positions
+            lines[:0] = completed.lines
+            completed = None
         if lines:
             yield LineBatch(positions, lines)
         if unfinished:
             partial.add(unfinished)
+    if completed:
+        yield completed
 
 
 def _skip_long_lines(batch: LineBatch, max_bytes: int, on_long: Callable[[int], None]) -> Iterator[LineBatch]:
-    if max(map(len, batch.lines)) <= max_bytes:
+    num_bytes = batch.positions[-1] + len(batch.lines[-1]) - batch.positions[0]
+    if num_bytes <= max_bytes or max(map(len, batch.lines)) <= max_bytes:
         yield batch
         return
     for position, line in zip(batch.positions, batch.lines, strict=True):

@@ -229,6 +229,11 @@ class ReadContext:
 
     A record without text is then a fault, even in a job that would otherwise keep it.
     """
+    max_column_rows: int = 1
+    """Maximum number of documents that a reader may yield at once, as ``DocumentColumns``.
+
+    With 1, a reader yields each ``Document`` by itself.
+    """
 
     @functools.cached_property
     def _reads_text_rows(self) -> bool:

@@ -7,21 +7,24 @@ record by record, which also counts the broken records.
 """
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import orjson
 
+from tokenmill.data.batches import cut_columns
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import Columns, DocumentColumns, ReadItem
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.text_cells import is_conversation
 from tokenmill.data.row_layout import LAYOUT_KEY
 
 __all__: list[str] = []
 
-Columns = Mapping[str, Sequence[Any]]
 _MIN_RECORDS = 8
 """Minimum batch size for the fast path. Fewer records are built faster than they are checked."""
+_MIN_COLUMN_ROWS = 64
+"""Fewer documents are yielded one by one, so that they share a batch with their neighbours."""
 
 
 class RecordBatch(NamedTuple):
@@ -38,19 +41,10 @@ def find_columns(values: Sequence[Any]) -> Columns:
     """
     if len(values) < _MIN_RECORDS or not has_only(dict, values):
         return {}
-    key_orders = set(map(tuple, values))
-    if len(key_orders) > 1:
+    # An object has each key only once, so the repeated keys cannot be divided among the objects otherwise.
+    if list(itertools.chain.from_iterable(values)) != list(values[0]) * len(values):
         return {}
     return {name: [value[name] for value in values] for name in values[0]}
-
-
-def list_records(columns: Columns, num_records: int) -> list[dict[str, Any]]:
-    """Convert columns to a list of records."""
-    records: list[dict[str, Any]] = [{} for _ in range(num_records)]
-    for name, column in columns.items():
-        for record, cell in zip(records, column, strict=True):
-            record[name] = cell
-    return records
 
 
 def has_only(kind: type, values: Iterable[Any]) -> bool:
@@ -120,38 +114,51 @@ def _find_metadata_columns(columns: Columns, source: ReadContext) -> Columns:
     return {name: column for name, column in columns.items() if name not in field_keys}
 
 
-def build_uniform(
-    columns: Columns, positions: Sequence[int], source: ReadContext, kind: type[Document] = Document
-) -> Iterator[Document]:
-    """Yield the documents of a batch that ``is_uniform`` has accepted, as instances of ``kind``."""
+def build_uniform(columns: Columns, positions: Sequence[int], source: ReadContext) -> DocumentColumns:
+    """Return the documents of a batch that ``is_uniform`` has accepted. They are not counted yet."""
     config = source.config
     first_record = {name: column[0] for name, column in columns.items()}
     sample = source.document(first_record, positions[0], "record")
     assert sample is not None
-    account = source.account
-    account.documents -= 1  # ``sample`` only provides the layout, and is built again below
+    source.account.documents -= 1  # ``sample`` only provides the layout
 
     ids = columns.get(config.id_key) or [f"{source.piece.name}/{position}" for position in positions]
-    documents = map(
-        kind,
-        map(str, ids),
-        columns[config.text_key],
-        columns.get(config.url_key) or itertools.repeat(""),
-        _build_metadata(columns, len(positions), source),
-        itertools.repeat(source.piece.file_index),
-        positions,
+    return DocumentColumns(
+        ids=ids if type(ids[0]) is str else list(map(str, ids)),
+        texts=columns[config.text_key],
+        urls=columns.get(config.url_key) or [""] * len(positions),
+        metadata=_select_metadata(columns, source),
+        positions=positions,
+        file_index=source.piece.file_index,
+        row_layout=sample.row_layout,
     )
-    for document in documents:
-        document.row_layout = sample.row_layout
-        account.documents += 1  # one at a time, since the caller may stop early
-        yield document
 
 
-def _build_metadata(columns: Columns, num_records: int, source: ReadContext) -> Sequence[dict[str, Any]]:
-    """Return the metadata of each record, limited to the configured ``metadata_keys``."""
+def _select_metadata(columns: Columns, source: ReadContext) -> Columns:
+    """Return the columns of the metadata, limited to the configured ``metadata_keys``."""
     metadata_columns = _find_metadata_columns(columns, source)
-    all_metadata = metadata_columns.get("metadata") or list_records(metadata_columns, num_records)
     wanted_keys = source.config.metadata_keys
-    if wanted_keys is None or not metadata_columns:
-        return all_metadata
-    return [{key: metadata[key] for key in wanted_keys if key in metadata} for metadata in all_metadata]
+    if wanted_keys is None:
+        return metadata_columns
+    if "metadata" not in metadata_columns:
+        return {key: metadata_columns[key] for key in wanted_keys if key in metadata_columns}
+    objects = metadata_columns["metadata"]
+    return {"metadata": [{key: values[key] for key in wanted_keys if key in values} for values in objects]}
+
+
+def count_uniform(documents: DocumentColumns, source: ReadContext) -> Iterator[ReadItem]:
+    """Yield the documents of ``build_uniform``, in batches if the caller accepts that, and count them."""
+    if source.max_column_rows == 1 or len(documents) < _MIN_COLUMN_ROWS:
+        yield from count_each(documents, source)
+        return
+    for batch in cut_columns(documents, source.max_column_rows):
+        source.account.documents += len(batch)
+        yield batch
+
+
+def count_each(documents: Iterable[Document], source: ReadContext) -> Iterator[Document]:
+    """Yield the documents, and count them one at a time, since the caller may stop early."""
+    account = source.account
+    for document in documents:
+        account.documents += 1
+        yield document

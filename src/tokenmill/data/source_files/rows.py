@@ -35,6 +35,7 @@ def read_rows(file: BinaryIO, source: ReadContext, extension: str) -> Iterator[D
         InputError: the first row has no content, and ``missing_column`` is ``stop``.
     """
     config = source.config
+    source = replace(source, max_column_rows=1)
     has_custom_text_key = config.text_key != ReaderConfig.text_key
     # Without a text key the readers put every column into the metadata, where the content is then looked up.
     source_without_text = replace(source, config=replace(config, text_key="", metadata_keys=None))

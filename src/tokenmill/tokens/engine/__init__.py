@@ -149,6 +149,8 @@ def strip_ascii(utf8: bytes) -> str:
     >>> strip_ascii("Grüße".encode())
     'üß'
     """
+    if utf8.isascii():
+        return ""
     data = np.frombuffer(utf8, np.uint8)
     # ``compress`` takes eight bytes for each one that it keeps, so a long text is divided.
     blocks = (data[start : start + _BLOCK_CHARACTERS] for start in range(0, len(data), _BLOCK_CHARACTERS))

@@ -1,0 +1,101 @@
+"""Consecutive documents of one file, kept as columns until a ``Document`` is needed.
+
+For a short row, building and freeing its ``Document`` costs more than parsing it. So the readers of JSON
+lines, Parquet and Arrow pass on a batch of uniform rows as ``DocumentColumns``. Most jobs build all documents
+of such a batch at once. Tokenization needs only ids, texts and URLs, and takes them with ``list_field``.
+"""
+
+import itertools
+import operator
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, overload
+
+from tokenmill.data.document import Document
+from tokenmill.data.row_layout import RowLayout
+
+__all__: list[str] = []
+
+Columns = Mapping[str, Sequence[Any]]
+
+
+@dataclass(slots=True, kw_only=True)
+class DocumentColumns(Sequence[Document]):
+    """A sequence of documents that are built anew on each access. Use ``list`` to change or keep them."""
+
+    ids: Sequence[str]
+    texts: Sequence[str]
+    urls: Sequence[str]
+    metadata: Columns
+    """A column for each key of the metadata, or the single column ``metadata`` with each document's dict."""
+    positions: Sequence[int]
+    file_index: int
+    row_layout: RowLayout | None
+
+    def __len__(self) -> int:
+        return len(self.ids)
+
+    def __iter__(self) -> Iterator[Document]:
+        return iter(self.build_documents())
+
+    @overload
+    def __getitem__(self, index: int) -> Document: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> "DocumentColumns": ...
+
+    def __getitem__(self, index: int | slice) -> "Document | DocumentColumns":
+        if not isinstance(index, slice):
+            start = range(len(self))[index]  # resolves a negative index, and raises IndexError
+            return self[start : start + 1].build_documents()[0]
+        return DocumentColumns(
+            ids=self.ids[index],
+            texts=self.texts[index],
+            urls=self.urls[index],
+            metadata={name: column[index] for name, column in self.metadata.items()},
+            positions=self.positions[index],
+            file_index=self.file_index,
+            row_layout=self.row_layout,
+        )
+
+    def build_documents(self, kind: type[Document] = Document) -> list[Document]:
+        """Return the documents as instances of ``kind``."""
+        metadata = self.metadata.get("metadata") or list_records(self.metadata, len(self))
+        file_indices = itertools.repeat(self.file_index)
+        documents = list(map(kind, self.ids, self.texts, self.urls, metadata, file_indices, self.positions))
+        row_layout = self.row_layout
+        if row_layout is not None:
+            for document in documents:
+                document.row_layout = row_layout
+        return documents
+
+
+ReadItem = Document | DocumentColumns
+"""An item that a format's reader yields. See ``ReadContext.max_column_rows``."""
+
+
+def list_records(columns: Columns, num_records: int) -> list[dict[str, Any]]:
+    """Convert columns to a list of records."""
+    records: list[dict[str, Any]] = [{} for _ in range(num_records)]
+    for name, column in columns.items():
+        for record, cell in zip(records, column, strict=True):
+            record[name] = cell
+    return records
+
+
+def list_field(documents: Sequence[Document], name: Literal["id", "text", "url"]) -> Sequence[str]:
+    """Return one field of all documents, without building those that are kept as columns.
+
+    >>> list_field([Document("a", "A text."), Document("b", "Another.")], "id")
+    ['a', 'b']
+    """
+    if type(documents) is DocumentColumns:
+        return {"id": documents.ids, "text": documents.texts, "url": documents.urls}[name]
+    return list(map(operator.attrgetter(name), documents))
+
+
+def list_file_indices(documents: Sequence[Document]) -> list[int]:
+    """Return the ``file_index`` of all documents, without building those that are kept as columns."""
+    if type(documents) is DocumentColumns:
+        return [documents.file_index] * len(documents)
+    return [document.file_index for document in documents]
