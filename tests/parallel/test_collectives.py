@@ -3,10 +3,11 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import torch
-from collective_programs import messages, moves, ring
+from collective_programs import count_sent_bytes, messages, moves, ring, scatter_inputs, scatter_together
 from parallel_programs import axis_sums, lost_peer, reduces
 from tools.lib.ranks import pool, succeeded
 
@@ -29,6 +30,7 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.evidence.records import AttemptFailure
 
 CPU = torch.device("cpu")
+WORLD_SIZES = [2, pytest.param(3, marks=pytest.mark.slow), pytest.param(4, marks=pytest.mark.slow)]
 
 
 def test_all_reduce_broadcast_and_gather_objects_agree_on_two_ranks() -> None:
@@ -121,6 +123,28 @@ def test_all_gather_reduce_scatter_and_all_to_all_handle_even_and_uneven_sizes()
     assert (first["uneven_scatter"], second["uneven_scatter"]) == ([0.0, 3.0, 6.0], [9.0])
     assert (first["all_to_all"], second["all_to_all"]) == ([0.0, 1.0, 0.0, 2.0], [2.0, 3.0, 4.0, 6.0])
     assert (first["uneven_all_to_all"], second["uneven_all_to_all"]) == ([0.0, 1.0], [2.0, 10.0])
+
+
+@pytest.mark.parametrize("world_size", WORLD_SIZES)
+def test_reduce_scatter_adds_in_rank_order_and_rounds_once(world_size: int) -> None:
+    dtypes = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
+    all_sizes = ([3] * world_size, [4, 0, 1, 2][:world_size])
+    cases = [(sizes, dtype) for sizes in all_sizes for dtype in dtypes]
+    results = succeeded(pool(world_size).run(scatter_together, cases))
+    for number, (sizes, dtype) in enumerate(cases):
+        total = torch.zeros((), dtype=torch.promote_types(dtype, torch.float32))
+        for rank in range(world_size):
+            total = total + scatter_inputs(rank, sizes, dtype).to(total.dtype)
+        assert torch.equal(torch.cat([outputs[number] for outputs in results]), 2 * total.to(dtype))
+
+
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="only Linux counts a process's written bytes")
+@pytest.mark.parametrize("world_size", WORLD_SIZES)
+def test_reduce_scatter_and_gather_send_one_part_for_each_other_rank(world_size: int) -> None:
+    part_bytes = 1 << 20
+    necessary = pytest.approx((world_size - 1) * part_bytes, rel=0.02)  # messages have headers
+    for sent in succeeded(pool(world_size).run(count_sent_bytes, part_bytes)):
+        assert sent == {"reduce_scatter": necessary, "gather": necessary}
 
 
 def test_point_to_point_messages_are_matched_by_tag() -> None:

@@ -1,5 +1,6 @@
 """Programs that send rows, messages and gradients between ranks."""
 
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,9 +20,11 @@ from tokenmill.parallel.collectives import (
     World,
     all_gather,
     all_to_all,
+    barrier,
     reduce_scatter,
     start_exchange,
     start_receive,
+    start_reduce_scatter,
     start_send,
 )
 
@@ -46,6 +49,44 @@ def moves(world: World) -> dict[str, Any]:
         "all_to_all": all_to_all(both, group).tolist(),
         "uneven_all_to_all": all_to_all(rows, group, sent=sent, received=received).tolist(),
     }
+
+
+def scatter_inputs(rank: int, sizes: list[int], dtype: torch.dtype) -> Tensor:
+    """Return the summand of a rank, with ``sizes[n]`` rows for rank n."""
+    return values(sum(sizes), 5, seed=rank).to(dtype)
+
+
+def scatter_together(world: World, cases: list[tuple[list[int], torch.dtype]]) -> list[Tensor]:
+    """Start a reduce-scatter for each case, wait in reverse order, and return the doubled results."""
+    group = world.everyone
+    started = []
+    for sizes, dtype in cases:
+        tensor = scatter_inputs(group.rank, sizes, dtype)
+        output = tensor.new_empty((sizes[group.rank], 5))
+        even_or_given = sizes if len(set(sizes)) > 1 else None
+        started.append((tensor, output, start_reduce_scatter(tensor, output, group, sizes=even_or_given)))
+    for (sizes, dtype), (tensor, output, pending) in reversed(list(zip(cases, started, strict=True))):
+        pending.wait()
+        output.mul_(2)
+        pending.wait()  # must leave the doubled output alone
+        assert pending.is_done
+        assert torch.equal(tensor, scatter_inputs(group.rank, sizes, dtype))
+    return [output for _, output, _ in started]
+
+
+def count_sent_bytes(world: World, part_bytes: int) -> dict[str, int]:
+    """Return the bytes that this process writes during each of the two collectives of ZeRO-1."""
+    group = world.everyone
+
+    def read_written() -> int:
+        barrier(group)
+        return int(Path("/proc/self/io").read_text().partition("wchar:")[2].split()[0])
+
+    start = read_written()
+    part = reduce_scatter(torch.ones(group.size * part_bytes // 4), group)
+    middle = read_written()
+    all_gather(part, group)
+    return {"reduce_scatter": middle - start, "gather": read_written() - middle}
 
 
 def messages(world: World) -> list[float]:

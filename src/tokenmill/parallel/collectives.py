@@ -60,6 +60,7 @@ _ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distribute
 _REDUCE_SCATTER: Any = (
     getattr(distributed, "reduce_scatter_single", None) or distributed.reduce_scatter_tensor
 )
+_SHORT_DTYPES = (torch.bfloat16, torch.float16)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -414,6 +415,8 @@ def start_reduce_scatter(
     """
     if group.size == 1:
         output.copy_(tensor)
+    elif distributed.get_backend() == "gloo":
+        return _begin("reduce_scatter", group, lambda: _GlooReduceScatter(tensor, output, group, sizes))
     if sizes is not None and len(set(sizes)) > 1:
         parts = list(torch.split(tensor, list(sizes)))
         return _begin(
@@ -600,6 +603,45 @@ class _Works:
 
     def is_completed(self) -> bool:
         return all(work.is_completed() for work in self._works)
+
+
+class _GlooReduceScatter:
+    """The work handle of a reduce-scatter that is made of an all-to-all and a local sum.
+
+    Gloo's own reduce-scatter is an all-reduce, which sends twice the necessary bytes. Here each rank sends
+    every other rank only that rank's rows. ``wait`` adds the received parts in rank order and in at least
+    float32, so the result depends neither on timing nor on the position of a value in the tensor.
+    """
+
+    def __init__(self, tensor: Tensor, output: Tensor, group: Group, sizes: Sequence[int] | None) -> None:
+        self._output = output
+        received = output.new_empty((group.size * len(output), *output.shape[1:]))
+        self._parts = list(received.view(group.size, *output.shape))
+        self._work: Any = distributed.all_to_all_single(
+            received,
+            tensor,
+            None if sizes is None else [len(output)] * group.size,
+            None if sizes is None else list(sizes),
+            group=group.handle,
+            async_op=True,
+        )
+
+    def wait(self) -> None:
+        if self._work is None:  # a second call must not overwrite the output again
+            return
+        self._work.wait()
+        *parts, last_part = self._parts
+        with torch.no_grad():
+            total = parts[0].to(torch.float32) if last_part.dtype in _SHORT_DTYPES else parts[0]
+            for part in parts[1:]:
+                total.add_(part)
+            torch.add(total, last_part, out=self._output)
+        # Free the received parts now, since a caller may keep this handle until its next step.
+        self._work = None
+        self._parts = []
+
+    def is_completed(self) -> bool:
+        return self._work is None or bool(self._work.is_completed())
 
 
 def _where(kind: str, group: Group) -> str:
