@@ -104,8 +104,8 @@ class ModelOptions(ComputeOptions):
     microbatch_tokens: int = execution(0)
     """Tokens per forward pass, which affects memory but not results.
 
-    This is the maximum on a GPU and the average on a CPU, but a pass always has at least one example. 0: 256
-    on a CPU, and 1024 to 8192 on a GPU, as its memory allows.
+    0 chooses a maximum that the memory allows: 256 to 1024 on a CPU, and 1024 to 8192 on a GPU. Another value
+    is the maximum on a GPU and the average on a CPU. A pass always has at least one example.
     """
     gang_timeout_seconds: float = 1800.0
 

@@ -104,6 +104,8 @@ class ExampleModel(ParallelModel):
         state: the checkpoint's state, with this model's config.
         sampler_check: the first-step check of the inference engines that sample from this model.
         cache_tokens: the size limit of the KV cache during sampling. 0: the engine's default.
+        is_capacity_planned: true if memory is planned for ``microbatch_tokens``, which no microbatch may then
+            exceed. Otherwise that option is the average size.
         checks: the job's first-step checks. If set, they run before this model's first passes.
         num_learnt_tokens: the tokens in the backward passes of all ranks so far.
         step: the current training step, which determines the dropout masks.
@@ -120,6 +122,7 @@ class ExampleModel(ParallelModel):
         self._load = functools.partial(load_chunk, source=source, options=options, role=role)
         default = GPU_MICROBATCH_TOKENS[0] if world.device.type == "cuda" else CPU_MICROBATCH_TOKENS
         self._capacity = options.microbatch_tokens or default
+        self.is_capacity_planned = world.device.type == "cuda"
         self.sampler_check = EngineCheck(is_wanted=options.check_first_step)
         self.cache_tokens = 0
         self.checks: JobCheck | None = None
@@ -353,7 +356,7 @@ class ExampleModel(ParallelModel):
         """Return each example's token count, and the example indices of this rank's microbatches."""
         dp = self.layout.dp
         sizes = [num_tokens(example, self._packing) for example in examples]
-        is_limit = self.device.type == "cuda"  # a GPU's memory is planned for at most the capacity
+        is_limit = self.is_capacity_planned
         if is_limit and self._packing == "rows":
             sizes = padded_sizes(examples)
         multiple = dp.size * self.num_evaluated(1)

@@ -1,7 +1,8 @@
 """Set up one rank of an alignment job: its process groups, tokenizer, models and examples.
 
 Each alignment job that runs a model starts with ``open_session``. On GPUs this also plans the memory (the
-*fit*), which chooses the microbatch size and parallelism options that the config leaves open.
+*fit*), which chooses the microbatch size and parallelism options that the config leaves open. On CPUs it
+chooses only the microbatch size.
 """
 
 import contextlib
@@ -15,12 +16,14 @@ import torch
 
 from tokenmill import storage
 from tokenmill.alignment.configs import ModelOptions, check_cut_prompts
+from tokenmill.alignment.cpu_microbatch import choose_cpu_microbatch
 from tokenmill.alignment.examples import Examples, Kind, max_tokens_of, read_origin
 from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
+from tokenmill.alignment.planning.memory import Setup
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import NEW_TOKENS_KEY, State
@@ -61,7 +64,7 @@ class Session:
     """One rank's view of a running alignment job."""
 
     options: ModelOptions
-    """The job's options, with the dtype resolved and, on a GPU, the choices of ``fit`` applied."""
+    """The job's options, with the dtype and the options that depend on memory resolved."""
     task: Task
     world: World
     tokenizer: Tokenizer
@@ -69,6 +72,8 @@ class Session:
     """The GPU memory plan, or None on a CPU."""
     checks: JobCheck | None = None
     """The first-step checks of the job's models, or None if no check is due."""
+    has_cpu_plan: bool = False
+    """True if ``microbatch_tokens`` was chosen for the memory of CPUs."""
 
     @functools.cached_property
     def tokenizer_files(self) -> dict[str, bytes]:
@@ -161,6 +166,7 @@ class Session:
         self.task.report_phase("")
         model.sampler_check.task = self.task
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
+        model.is_capacity_planned |= self.has_cpu_plan
         model.checks = self.checks
         return model
 
@@ -249,12 +255,18 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
             task.log.info("%s", fit)
             resolved |= {"microbatch_tokens": fit.setup.microbatch_tokens, "parallel": fit.setup.parallel}
         options = replace(options, **resolved)
+        cpu_tokens = 0
+        if fit is None and not options.microbatch_tokens:
+            build_setup = functools.partial(_build_cpu_setup, options, task, world)
+            cpu_tokens = choose_cpu_microbatch(task, world.everyone, build_setup)
+            options = replace(options, microbatch_tokens=cpu_tokens)
         budgeted = fit
         # After running out of memory the budget is lower, and the first-step check must keep to it too.
         if fit is not None and gpus is not None:
             budgeted = replace(fit, limit_bytes=gpus.budget.limit_bytes)
         with guarding_memory(task, device, choice):
-            yield Session(options, task, world, tokenizer, fit, open_checks(options, task, world, budgeted))
+            checks = open_checks(options, task, world, budgeted)
+            yield Session(options, task, world, tokenizer, fit, checks, has_cpu_plan=cpu_tokens > 0)
 
 
 def load_dated_tokenizer(task: Task, *, is_lazy: bool = False) -> Tokenizer:
@@ -284,6 +296,17 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tu
     Raises:
         ConfigError: the job does not fit that GPU.
     """
+    sizes, max_tokens = _read_sizes(options, task, world)
+    return fit_job(options, task, gpus, sizes, max_tokens, world.device)
+
+
+def _build_cpu_setup(options: ModelOptions, task: Task, world: World) -> Setup:
+    sizes, max_tokens = _read_sizes(options, task, world)
+    return setup_of(options, sizes, max_tokens=max_tokens, world_size=task.world_size, is_gpu=False)
+
+
+def _read_sizes(options: ModelOptions, task: Task, world: World) -> tuple[dict[str, TransformerConfig], int]:
+    """Return the model config of each input, and the maximum tokens of a row. All ranks must call it."""
     input_names = [name for name, pieces in task.shard.inputs.items() if pieces]
     sizes = {
         held.input: TransformerConfig(**tensor_files.open_pieces(task.inputs(held.input)).state.model)
@@ -292,7 +315,7 @@ def _fit(options: ModelOptions, task: Task, world: World, gpus: GpuLimits) -> tu
     # the ranks share the files, of which there may be thousands
     urls = [piece.url for piece in task.inputs("examples")][task.rank :: task.world_size]
     lengths = gather_objects(max_tokens_of(urls), world.everyone)
-    return fit_job(options, task, gpus, sizes, max(1, *lengths), world.device)
+    return sizes, max(1, *lengths)
 
 
 def fit_job(

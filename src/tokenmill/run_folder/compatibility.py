@@ -137,6 +137,8 @@ class Change(enum.Enum):
     """Evaluation results include a classification's macro F1 and confusions, and lm-eval's resamples."""
     CARRIED_TENSORS = _Since(revision=11)
     """An import carries a model's encoders and MTP blocks, so that they reach its exports."""
+    CPU_MICROBATCH_BY_MEMORY = _Since(revision=11)
+    """Fine-tuning on CPUs chooses its microbatch size by memory, which changes its results by rounding."""
 
 
 _CHANGES_BY_OWN_REVISION = (

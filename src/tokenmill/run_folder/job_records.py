@@ -17,6 +17,7 @@ Besides those, a job's folder holds:
     curves/                the metrics of every training step, for live curves
     episodes/              the best and the worst episode of some reinforcement learning steps
     starts.json            the options and the checkpoint that a training job started with
+    cpu_microbatch.json    the microbatch size that a fine-tuning job on CPUs keeps in all its attempts
     status/                step, loss and times of each attempt of a training job
     verdicts/              causes of a gang's failed attempts; see ``nodes.blame``
     pause.json             a server's refusal, after which all tasks wait

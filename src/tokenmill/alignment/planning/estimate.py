@@ -155,6 +155,8 @@ def _estimate(fit: Fit, request: EstimateRequest) -> JobEstimate:
         ("device, dtype", f"{'cuda' if setup.is_gpu else 'cpu'}, {setup.dtype}"),
         *((key, str(value)) for key, value in fit.options().items()),
     ]
+    if not setup.is_gpu:  # a job on a machine with less memory may choose smaller microbatches
+        rows.append(("assumed memory per rank, GiB", gib(request.memory_bytes)))
     if setup.work.sampled:
         rows.append(("tokens of the KV cache", f"{setup.cache_tokens:,}"))
     if host_bytes_by_job:

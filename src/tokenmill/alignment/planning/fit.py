@@ -1,9 +1,10 @@
-"""Choose the fastest settings with which an alignment job fits into the memory of its GPUs.
+"""Choose the fastest settings with which an alignment job fits into the memory of its GPUs or CPUs.
 
 The *open* options are those that the config leaves to this module: ``microbatch_tokens: 0``, and ``auto`` for
 ``parallel.recompute``, ``parallel.sharding`` and ``offload``. They affect memory and speed, and change
 results only by rounding. All combinations are sorted by a rough cost that needs no description of the
 hardware, and the first one that fits is taken. ``tokenmill plan`` and the job itself both call ``choose``.
+On CPUs, only the microbatch size is chosen.
 """
 
 import itertools
@@ -31,6 +32,11 @@ __all__ = [
 ]
 
 CPU_MICROBATCH_TOKENS = 256
+"""The smallest microbatch that is chosen on a CPU, and the size in jobs that an earlier release began."""
+_LARGER_CPU_MICROBATCH_TOKENS = (1024, 512)
+"""Every microbatch reads all weights and adds to all gradients. Larger sizes would save little more."""
+CPU_RESERVED_BYTES = 400_000_000
+"""Memory of Python and torch, as in the hardware description ``cpu``, which a rank may be unable to parse."""
 GPU_MICROBATCH_TOKENS = (8192, 4096, 2048, 1024)
 _MIN_SEQUENCES = 16
 """Minimum number of sequences that the KV cache must have room for."""
@@ -134,6 +140,8 @@ def choose(asked: Setup, limit_bytes: float) -> Fit:
     Raises:
         ConfigError: the ranks do not fill the device mesh, or a model cannot be sharded that way.
     """
+    if not asked.is_gpu and not asked.microbatch_tokens:
+        asked = replace(asked, microbatch_tokens=_choose_cpu_tokens(asked, limit_bytes))
     tried = []
     for setup in sorted(_candidates(asked), key=_cost):
         tried.append(Fit(setup=setup, peaks=peaks_of(setup), limit_bytes=limit_bytes))
@@ -142,11 +150,29 @@ def choose(asked: Setup, limit_bytes: float) -> Fit:
     return _with_cache(min(tried, key=lambda fit: fit.peak.total))
 
 
+def _choose_cpu_tokens(asked: Setup, limit_bytes: float) -> int:
+    """Return the largest microbatch size for a CPU with which a full microbatch fits, or else the smallest.
+
+    A row that is longer than a microbatch needs the same memory with every size, and most data has no row of
+    the maximum length. So each size is judged with rows that are no longer than the size.
+    """
+    if asked.parallel.pp > 1:  # the stages of a pipeline wait for each other unless it has many microbatches
+        return CPU_MICROBATCH_TOKENS
+    work = asked.work
+    for size in _LARGER_CPU_MICROBATCH_TOKENS:
+        row_tokens = max(1, size // work.num_answers - work.max_new_tokens)
+        shortened = replace(asked, microbatch_tokens=size, max_tokens=min(asked.max_tokens, row_tokens))
+        peaks = peaks_of(next(_candidates(shortened)))
+        peaks.pop("sampling", None)  # sampling has no microbatches
+        if all(peak.total <= MAX_SHARE * limit_bytes for peak in peaks.values()):
+            return size
+    return CPU_MICROBATCH_TOKENS
+
+
 def _candidates(asked: Setup) -> Iterator[Setup]:
     """Yield a setup for every combination of the ``auto`` options, each with the minimum KV cache."""
     parallel = asked.parallel
     work = asked.work
-    tokens = GPU_MICROBATCH_TOKENS if asked.is_gpu else (CPU_MICROBATCH_TOKENS,)
     recomputes: list[Recompute] = [parallel.recompute_kind]
     shardings: list[ShardingKind] = [parallel.sharding_kind]
     if asked.is_gpu and parallel.recompute == "auto" and work.num_learnt:
@@ -156,7 +182,7 @@ def _candidates(asked: Setup) -> Iterator[Setup]:
         shardings += ["gradients", "parameters"]
     cache_tokens = min(needed_cache_tokens(asked), _MIN_SEQUENCES * (asked.text_tokens + PAGE_SIZE))
     for size, recompute, sharding, offload in itertools.product(
-        [asked.microbatch_tokens] if asked.microbatch_tokens else tokens,
+        [asked.microbatch_tokens] if asked.microbatch_tokens else GPU_MICROBATCH_TOKENS,
         recomputes,
         dict.fromkeys(shardings),
         work.offloads if asked.is_gpu else work.offloads[:1],
