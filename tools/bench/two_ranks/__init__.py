@@ -1,0 +1,1 @@
+"""The program ``python -m tools.bench.two_ranks`` and its parts."""
