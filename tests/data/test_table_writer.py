@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from tokenmill import storage
 from tokenmill.api.output_file import write_output_file
 from tokenmill.cli import app
-from tokenmill.data.document import Document, DocumentWriter, to_lines
+from tokenmill.data.document import Document, DocumentWriter, to_line
 from tokenmill.data.flat_tables.batches import restore_batches
 from tokenmill.data.flat_tables.stored_rows import ListedLines, OwnColumns, cut_stored_file
 from tokenmill.data.flat_tables.writing import FORMATS, write_rows, write_table
@@ -70,7 +70,7 @@ def make_document(row, **types):
 
 
 def write_shards(path, *shards):
-    return write_table(path, lambda: [OwnColumns(ListedLines(to_lines(shard))) for shard in shards])[1]
+    return write_table(path, lambda: [OwnColumns(ListedLines([*map(to_line, shard)])) for shard in shards])[1]
 
 
 def test_the_type_of_a_column_is_the_merged_type_of_its_values():
@@ -185,7 +185,7 @@ def test_table_writer_reads_each_shard_once_when_all_have_the_same_columns():
             reads.append(self)
             return super().read_batches()
 
-    shards = [CountedShard(ListedLines(to_lines([make_document({"n": n})]))) for n in range(3)]
+    shards = [CountedShard(ListedLines([to_line(make_document({"n": n}))])) for n in range(3)]
     write_table("a.parquet", lambda: shards)
     assert len(reads) == 3
 

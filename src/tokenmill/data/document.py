@@ -14,12 +14,13 @@ decompressed lines. Spaces before or after an object are left where documents we
 Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_compression_format.md.
 """
 
+import functools
 import io
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from itertools import islice
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, BinaryIO, Protocol
 
 import orjson
@@ -59,6 +60,8 @@ _FOOTER = struct.Struct("<IBI")  # number of frames, descriptor flags, magic num
 _NAME = b"TMDOCS"
 # JSON escapes. The backslash comes first, so that the backslashes of the other escapes are not doubled.
 _ESCAPES = ((b"\\", rb"\\"), (b'"', rb"\""), (b"\n", rb"\n"), (b"\r", rb"\r"), (b"\t", rb"\t"))
+_SORTED_LINE = orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS
+_MAX_KEY_ORDERS = 64  # cached orders of metadata keys; the rows of one table have only a few
 _RARE_CONTROLS = bytes(code for code in range(0x20) if code not in b"\n\r\t")
 
 
@@ -190,14 +193,24 @@ def dump_metadata(document: Document) -> bytes:
     """
     if document.row_layout is None:
         return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS)
-    return orjson.dumps(_add_layout(document.metadata, dump_layout(document.row_layout)))
+    return orjson.dumps(_add_layout(document.metadata, _build_layout_metadata(document.row_layout)))
 
 
-def _add_layout(metadata: dict[str, Any], dumped: object) -> dict[str, Any]:
+def _build_layout_metadata(layout: RowLayout) -> dict[str, Any]:
+    """Return the metadata of a row that has nothing but its layout, with the layout already as JSON."""
+    return {LAYOUT_KEY: orjson.Fragment(orjson.dumps(dump_layout(layout)))}
+
+
+def _add_layout(metadata: dict[str, Any], layout_metadata: dict[str, Any]) -> dict[str, Any]:
     """Return the metadata plus the serialised row layout, with the top-level keys sorted."""
-    if not metadata:
-        return {LAYOUT_KEY: dumped}
-    return dict(sorted([*metadata.items(), (LAYOUT_KEY, dumped)], key=itemgetter(0)))
+    return {**_sort_keys(tuple(metadata)), **metadata, **layout_metadata}
+
+
+@functools.lru_cache(maxsize=_MAX_KEY_ORDERS)
+def _sort_keys(keys: tuple[str, ...]) -> dict[str, None]:
+    """Return a dictionary with the given metadata keys and the key of the row layout, in sorted order."""
+    # Store plain strings, or a key of a subclass of str would reach later documents through the cache.
+    return dict.fromkeys(sorted([*map(str.__str__, keys), LAYOUT_KEY]))
 
 
 def _quote(document: EncodedDocument) -> object:
@@ -219,30 +232,32 @@ def to_line(document: Document) -> bytes:
     Raises:
         FormatError: a value is not serialisable, such as a lone surrogate.
     """
-    return to_lines([document])[0]
+    line = bytearray()
+    _append_lines(line, [document])
+    return bytes(line)
 
 
-def to_lines(documents: Iterable[Document]) -> list[bytes]:
-    """Serialise each document as one line of JSON, like ``to_line``.
+def _append_lines(buffer: bytearray, documents: Iterable[Document]) -> None:
+    """Append each document to a buffer as one line of JSON, like ``to_line``.
 
-    Consecutive documents usually share a row layout, which is then serialised only once.
+    Consecutive documents usually share a row layout, which is then serialised only once. The lines are not
+    collected in a list, since every result of orjson occupies several kB however short it is.
     """
-    lines = []
     layout = None
-    dumped = None
+    layout_metadata: dict[str, Any] = {}
+    option = _SORTED_LINE
     for document in documents:
         text = _quote(document) if type(document) is EncodedDocument else document.text
-        value = {"id": document.id, "metadata": document.metadata, "text": text, "url": document.url}
-        option = orjson.OPT_APPEND_NEWLINE
+        metadata = document.metadata
         try:
             if document.row_layout is not layout:
                 layout = document.row_layout
-                dumped = orjson.Fragment(orjson.dumps(dump_layout(layout))) if layout else None
-            if layout is None:
-                option |= orjson.OPT_SORT_KEYS
-            else:
-                value["metadata"] = _add_layout(document.metadata, dumped)
-            lines.append(orjson.dumps(value, option=option))
+                layout_metadata = _build_layout_metadata(layout) if layout else {}
+                option = orjson.OPT_APPEND_NEWLINE if layout else _SORTED_LINE
+            if layout_metadata:
+                metadata = _add_layout(metadata, layout_metadata) if metadata else layout_metadata
+            value = {"id": document.id, "metadata": metadata, "text": text, "url": document.url}
+            buffer += orjson.dumps(value, option=option)
         except TypeError as error:
             raise FormatError(
                 "a document cannot be written as JSON",
@@ -250,7 +265,6 @@ def to_lines(documents: Iterable[Document]) -> list[bytes]:
                 got=str(error),
                 fix="convert or remove the value in the block that produced it",
             ) from error
-    return lines
 
 
 class DocumentWriter:
@@ -262,8 +276,7 @@ class DocumentWriter:
     def __init__(self, sink: ByteSink, *, level: int = 3) -> None:
         self._sink = sink
         self._compressor = zstandard.ZstdCompressor(level=level, write_checksum=True)
-        self._lines: list[bytes] = []
-        self._pending_bytes = 0
+        self._pending = bytearray()  # whole lines that are not yet in a frame
         self._entries: list[tuple[int, int]] = []
         header = _HEADER.pack(_NAME, VERSION)
         self._put(_SKIPPABLE.pack(_HEADER_MAGIC, len(header)) + header, 0)
@@ -277,13 +290,21 @@ class DocumentWriter:
 
         If one document cannot be written as JSON, none is added.
         """
-        lines = to_lines(documents)
-        for line in lines:
-            if self._pending_bytes + len(line) > FRAME_BYTES:
-                self._flush()
-            self._lines.append(line)
-            self._pending_bytes += len(line)
-        return sum(map(len, lines))
+        pending = self._pending
+        start = len(pending)
+        try:
+            _append_lines(pending, documents)
+        except BaseException:
+            del pending[start:]
+            raise
+        num_bytes = len(pending) - start
+        while len(pending) > FRAME_BYTES:
+            # A frame takes all the lines that fit, or else one line that is longer than a frame.
+            last_newline = pending.rfind(b"\n", 0, FRAME_BYTES)
+            if last_newline < 0:
+                last_newline = pending.index(b"\n")
+            self._compress(last_newline + 1)
+        return num_bytes
 
     def write_frame(self, stored: bytes, raw_bytes: int) -> None:
         """Add a frame that is compressed already."""
@@ -301,10 +322,15 @@ class DocumentWriter:
         self._sink.write(_SKIPPABLE.pack(_TABLE_MAGIC, len(table)) + table)
 
     def _flush(self) -> None:
-        if self._lines:
-            self._put(self._compressor.compress(b"".join(self._lines)), self._pending_bytes)
-        self._lines = []
-        self._pending_bytes = 0
+        if self._pending:
+            self._compress(len(self._pending))
+
+    def _compress(self, num_bytes: int) -> None:
+        """Write the first ``num_bytes`` of the pending lines as one frame."""
+        with memoryview(self._pending) as pending, pending[:num_bytes] as lines:
+            frame = self._compressor.compress(lines)
+        self._put(frame, num_bytes)
+        del self._pending[:num_bytes]
 
     def _put(self, frame: bytes, raw_bytes: int) -> None:
         self._sink.write(frame)

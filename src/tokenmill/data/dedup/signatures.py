@@ -270,7 +270,7 @@ class Numbering:
     def ids(self, file: int, numbers: Ids) -> Ids:
         """Convert a file's document numbers to job-wide ones."""
         runs = self._of_file.get(file, [])
-        if len(runs) == 1:
+        if len({run.first - run.start for run in runs}) == 1:  # usually a file's runs are consecutive
             return (numbers.astype(np.int64) + (runs[0].first - runs[0].start)).astype(self.dtype)
         runs = sorted(runs, key=lambda run: run.start)
         starts = np.array([run.start for run in runs], np.int64)

@@ -146,19 +146,20 @@ def _hash_other_content(batch: Batch, hashes: Rows, account: Account) -> None:
 
 
 def _order_stably(column: Rows) -> NDArray[np.intp]:
-    """Return a stable ``argsort``, faster than NumPy's own.
+    """Return a stable ``argsort`` of hashes, faster than NumPy's own.
 
-    NumPy vectorises only the unstable sort, so that one is used, and ties are put in order afterwards.
+    NumPy sorts numbers much faster than indices. So each hash gets its index in place of its lowest bits, and
+    these numbers are sorted. That misplaces only the rare hashes that differ in nothing but those bits.
     """
-    order = np.argsort(column)
-    is_repeat = np.diff(column[order]) == 0
-    is_tied = np.zeros(len(column), np.bool_)
-    is_tied[1:] |= is_repeat
-    is_tied[:-1] |= is_repeat
-    tied = order[is_tied]
-    groups = np.cumsum(np.concatenate([[0], ~is_repeat]))[: len(column)][is_tied]
-    # Sort the tied indices within each group of equal values, by packing (group, index) into one integer.
-    order[is_tied] = np.sort(groups << 32 | tied) & 0xFFFFFFFF
+    index_mask = np.uint64((1 << len(column).bit_length()) - 1)
+    packed = column & ~index_mask
+    packed |= np.arange(len(column), dtype=np.uint64)
+    packed.sort()
+    packed &= index_mask
+    order = packed.view(np.intp)
+    hashes = column[order]
+    if (hashes[1:] < hashes[:-1]).any():
+        return order[np.argsort(hashes, kind="stable")]  # quick, since the hashes are almost sorted
     return order
 
 

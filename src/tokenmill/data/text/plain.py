@@ -92,7 +92,11 @@ def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
     is_changing = np.empty(len(encoded), np.bool_)
     _mark_changing(np.frombuffer(b"".join(encoded), np.uint8), ends, is_changing)
     for index in np.flatnonzero(is_changing).tolist():
-        encoded[index] = Plain(documents[index].text).data.tobytes()
+        text = documents[index].text
+        if any(blank in text for blank in NO_BREAK_SPACES):
+            encoded[index] = Plain(text).data.tobytes()
+        else:  # only the line ends change, so the text need not be encoded again
+            encoded[index] = make_plain(np.frombuffer(encoded[index], np.uint8)).tobytes()
     return encoded
 
 
