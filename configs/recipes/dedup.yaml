@@ -23,6 +23,7 @@ jobs:
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: documents}
+    config: {hash_bits: 32}  # with --earlier, the width of the earlier runs
     keep: [signatures]  # also under --release, since a later run is compared with them
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets

@@ -68,9 +68,10 @@ def test_document_metadata_counts_toward_the_batch_size_limit():
     assert list(map(len, batches.cut_batches(documents))) == [2, 2]
 
 
+@pytest.mark.parametrize("shift", [0, 8, 52])
 @pytest.mark.parametrize("size", [0, 1, 2, 5000])
-def test_sorting_hashes_is_stable_for_equal_values(size):
-    column = np.random.default_rng(0).integers(size // 2 + 1, size=size).astype(np.uint64) << np.uint64(52)
+def test_sorting_hashes_is_stable_for_equal_values(size, shift):
+    column = np.random.default_rng(0).integers(size // 2 + 1, size=size).astype(np.uint64) << np.uint64(shift)
     assert _order_stably(column).tolist() == np.argsort(column, kind="stable").tolist()
 
 

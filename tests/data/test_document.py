@@ -79,6 +79,29 @@ def test_zstd_frames_hold_whole_lines_and_report_their_byte_positions() -> None:
     assert all(raw[position : position + len(line)] == line for position, line in lines)
 
 
+@pytest.mark.parametrize("batch_size", [1, 4, 100])
+def test_frames_are_cut_at_the_same_lines_for_every_batch_size(monkeypatch, batch_size: int) -> None:
+    monkeypatch.setattr("tokenmill.data.document.FRAME_BYTES", 200)
+    overhead = len(to_line(Document("", "")))
+    documents = [Document("", "x" * (size - overhead)) for size in (100, 100, 100, 101, 500, 200, 60, 201)]
+    file = io.BytesIO()
+    writer = DocumentWriter(file)
+    for start in range(0, len(documents), batch_size):
+        writer.write_batch(documents[start : start + batch_size])
+    writer.close()
+    assert [frame.raw_bytes for frame in read_frames(file)] == [200, 100, 101, 500, 200, 60, 201]
+
+
+def test_batch_with_an_unwritable_document_adds_none_of_its_documents() -> None:
+    file = io.BytesIO()
+    writer = DocumentWriter(file)
+    writer.write_batch(DOCUMENTS)
+    with pytest.raises(FormatError, match="cannot be written as JSON"):
+        writer.write_batch([*DOCUMENTS, Document("bad", "half a pair: \ud83d")])
+    writer.close()
+    assert file.getvalue() == stored(DOCUMENTS)
+
+
 def test_read_frames_distinguishes_a_file_without_documents_from_zero_bytes() -> None:
     assert read_frames(io.BytesIO(stored([]))) == []
     assert read_frames(io.BytesIO(b"")) is None

@@ -279,3 +279,37 @@ def test_code_recipe_follows_the_earlier_runs_skip_licence_headers_setting(folde
     assert "licence headers" in caplog.text
     with pytest.raises(ConfigError, match="skip_licence_headers"):
         recipes.load_recipe("code", [*settings, f"{option}=true"])
+
+
+def find_hash_bits(recipe):
+    return next(job for job in recipe.jobs if job.name == "signatures").config.get("hash_bits", 64)
+
+
+@pytest.mark.not_quick
+def test_dedup_recipe_follows_the_64_bit_signatures_of_a_chain_of_earlier_runs(folder, tmp_path):
+    data = f"inputs.documents={folder}/next.jsonl"
+    assert find_hash_bits(recipes.load_recipe("dedup", [data])) == 32
+    overrides = [data, f"inputs.earlier={folder}/three"]
+    tokenmill.run("dedup", tmp_path / "run", overrides, executor="local")
+    assert stories_of(tmp_path / "run") == ["g"]
+    with pytest.raises(ConfigError, match="other settings") as caught:
+        recipes.load_recipe("dedup", [*overrides, "jobs.signatures.config.hash_bits=32"])
+    assert caught.value.fix == "--set jobs.signatures.config.hash_bits=64"
+
+
+@pytest.mark.not_quick
+def test_32_bit_earlier_run_is_followed_alone_and_refused_beside_a_64_bit_run(folder, tmp_path):
+    narrow = tmp_path / "narrow"
+    data = f"inputs.documents={write_crawl(tmp_path / 'narrow.jsonl', 'g h')}"
+    tokenmill.run("dedup", narrow, [data], executor="local")
+    overrides = [f"inputs.crawl={folder}/next.jsonl", f"inputs.earlier={narrow}"]
+    tokenmill.run(folder / "corpus.yaml", tmp_path / "next", overrides, executor="local")
+    assert stories_of(tmp_path / "next") == ["a"]
+
+    both = f"[{narrow}, {folder}/one]"
+    with pytest.raises(ConfigError, match="different widths") as caught:
+        load(folder, both)
+    setting = "jobs.signatures.config.hash_bits=64"
+    assert caught.value.fix == f"run the command of {narrow} again with --set {setting}"
+    tokenmill.run("dedup", narrow, [data, setting], executor="local")
+    assert find_hash_bits(load(folder, both)) == 64

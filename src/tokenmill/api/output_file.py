@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.api.documents import find_pieces, read_pieces
 from tokenmill.base.system import count_cores
 from tokenmill.data.batches import cut_batches
-from tokenmill.data.document import is_documents_file, to_lines
+from tokenmill.data.document import is_documents_file, to_line
 from tokenmill.data.flat_tables.shards import TableShard
 from tokenmill.data.flat_tables.stored_rows import (
     DocumentColumns,
@@ -139,5 +139,5 @@ def _cut_pieces(pieces: Sequence[Piece]) -> Iterator[StoredFrames | ListedLines]
             continue
         # The last job has written a format for other programs.
         for batch in cut_batches(read_pieces([piece], ReaderConfig(duplicate_ids="ignore"))):
-            yield ListedLines(to_lines(batch))
+            yield ListedLines(list(map(to_line, batch)))
     yield ListedLines([])  # a file without rows still gets its columns

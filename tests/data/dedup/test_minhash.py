@@ -1,4 +1,5 @@
 import gzip
+import itertools
 import json
 import math
 from collections.abc import Callable, Sequence
@@ -13,15 +14,20 @@ from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import (
     NUMBER,
     BucketsConfig,
+    MinHasher,
     SignaturesConfig,
     band_hashes,
     bands_and_rows,
+    choose_multipliers_32,
     hash_functions,
     match_probability,
+    ngram_hashes,
     signature,
+    signature_32,
 )
 from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.data.dedup.tables import read_table
+from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import Lexicon
 from tokenmill.data.words.hashes import codes_of, hash_codes
@@ -171,6 +177,19 @@ def test_minhash_index_of_the_first_release_keeps_treating_all_numbers_as_alike(
     assert task.counters.values["clusters/leaving"] == task.counters.values["signatures/documents"] > 20
 
 
+@pytest.mark.parametrize(("index_bits", "new_bits"), [(64, 32), (32, 64)])
+def test_index_of_another_hash_width_is_refused_by_buckets_and_followed_by_a_gang(
+    chain: Any, files: list[Path], whole: Whole, index_bits: Any, new_bits: Any
+) -> None:
+    pieces = whole(files[0])
+    index = whole(*chain.signatures([pieces], SignaturesConfig(hash_bits=index_bits)))
+    config = SignaturesConfig(hash_bits=new_bits)
+    with pytest.raises(FormatError, match="hash_bits"):
+        chain.clusters(chain.signatures([pieces], config), index=index)
+    [task] = chain.together(pieces, 1, config, index=index)
+    assert task.counters.values["clusters/leaving"] == task.counters.values["signatures/documents"] > 20
+
+
 def test_minhash_rejects_documents_that_were_hashed_twice(
     chain: Any, files: list[Path], whole: Whole
 ) -> None:
@@ -185,6 +204,79 @@ def test_minhash_band_hashes_match_their_golden_values() -> None:
     minima = signature(words, CONFIG.ngram_words, *hash_functions(CONFIG))
     assert len(words) == 9
     assert band_hashes(minima, CONFIG.num_bands)[:2].tolist() == [8182889032333994898, 13175159520546657040]
+
+
+def hash_bands(text: str, config: SignaturesConfig) -> list[int]:
+    """Return a text's band hashes, after checking that the paths for one text and for a batch agree."""
+    hasher = MinHasher(config)
+    rows = np.zeros((2, hasher.num_bands), np.uint64)
+    assert hasher.hash(Document("", text), (0, 0), rows[0])
+    assert hasher.hash_batch([Document("", text)], [text.encode()], rows[1:]).all()
+    assert rows[0].tolist() == rows[1].tolist()
+    return list(rows[0].tolist())
+
+
+@pytest.mark.parametrize(
+    ("hash_bits", "settings", "bands"),
+    [
+        (64, 15021525214458677881, [8182889032333994898, 13175159520546657040]),
+        (32, 8687864345382128443, [3850062219124162880, 11173567388966671622]),
+    ],
+)
+def test_hasher_of_each_width_keeps_its_settings_digest_and_band_hashes(
+    hash_bits: Any, settings: int, bands: list[int]
+) -> None:
+    config = SignaturesConfig(hash_bits=hash_bits)
+    assert MinHasher(config).settings == settings
+    assert hash_bands("The quick brown fox jumps over the lazy dog.", config)[:2] == bands
+
+
+def test_bands_of_few_rows_use_64_bit_functions() -> None:
+    narrow, wide = (SignaturesConfig(rows_per_band=3, hash_bits=bits) for bits in (32, 64))
+    text = "The quick brown fox jumps over the lazy dog."
+    assert hash_bands(text, narrow) == hash_bands(text, wide)
+    assert MinHasher(narrow).settings == MinHasher(wide).settings
+
+
+@pytest.mark.parametrize("size", [2, 5, 2050])
+def test_32_bit_minhash_kernel_matches_a_plain_python_implementation(size: int) -> None:
+    multipliers = choose_multipliers_32(SignaturesConfig(num_bands=7, rows_per_band=5))
+    words = np.random.default_rng(size).integers(0, 2**64, size, np.uint64)
+    ngrams = np.empty(size - 1, np.uint64)
+    ngram_hashes(words, 2, 0, ngrams)
+    minima = [min((a * x + (x >> 32)) % 2**32 for x in ngrams.tolist()) for a in multipliers.tolist()]
+    assert signature_32(words, 2, multipliers).tolist() == minima
+
+
+def test_each_32_bit_band_of_a_single_ngram_determines_all_64_bits_of_its_hash() -> None:
+    """If only 32 bits counted, a fifth of a billion different short texts would have a false duplicate."""
+    multipliers = choose_multipliers_32(CONFIG)
+    words = Lexicon().words("The quick brown fox jumps").normal_hashes
+    ngrams = np.empty(1, np.uint64)
+    ngram_hashes(words, 5, 0, ngrams)
+    minima = signature_32(words, 5, multipliers).tolist()
+    for (a, first), (b, second) in itertools.pairwise(zip(multipliers.tolist(), minima, strict=True)):
+        low = (first - second) * pow(a - b, -1, 2**32) % 2**32
+        high = (first - a * low) % 2**32
+        assert high << 32 | low == int(ngrams[0])
+
+
+@pytest.mark.parametrize(("num_common", "num_own"), [(0, 1), (1, 1), (4, 1), (12, 2), (150, 25)])
+def test_32_bit_bands_of_short_and_long_texts_match_as_often_as_theory_predicts(
+    num_common: int, num_own: int
+) -> None:
+    """Functions that depend on each other would bend the curve, even if each one estimated J correctly."""
+    num_pairs = 2000
+    multipliers = choose_multipliers_32(CONFIG)
+    num_matches = 0
+    for words in np.random.default_rng(3).integers(
+        0, 2**64, (num_pairs, num_common + 2 * num_own), np.uint64
+    ):
+        texts = (words[:-num_own], words[num_own:])
+        left, right = (band_hashes(signature_32(text, 1, multipliers), CONFIG.num_bands) for text in texts)
+        num_matches += int((left == right).any())
+    expected = match_probability(num_common / (num_common + 2 * num_own), CONFIG)
+    assert abs(num_matches / num_pairs - expected) <= 4 * math.sqrt(expected * (1 - expected) / num_pairs)
 
 
 @pytest.mark.parametrize("size", [4, 2050, 6000])
@@ -292,13 +384,14 @@ def labelled(shared_data: Path) -> dict[str, list[dict[str, Any]]]:
     return found
 
 
+@pytest.mark.parametrize("hash_bits", [32, 64])
 @pytest.mark.parametrize("name", sorted(PAIRS))
 def test_minhash_on_real_near_duplicates_matches_theory_and_union_find(
-    chain: Any, labelled: dict[str, Any], shared_data: Path, whole: Whole, name: str
+    chain: Any, labelled: dict[str, Any], shared_data: Path, whole: Whole, name: str, hash_bits: Any
 ) -> None:
     """Matches are within the curve's binomial bounds; removals equal union-find over the matches."""
     pieces = whole(shared_data / "dedup" / f"{PAIRS[name]}.jsonl.gz")
-    [path] = chain.signatures([pieces])
+    [path] = chain.signatures([pieces], SignaturesConfig(hash_bits=hash_bits))
     ids = {document.key: document.id for document in read_documents(pieces)}
     matched = matched_pairs(path, ids)
     near = {(pair["a"], pair["b"]): pair["jaccard"] for pair in labelled[name]}

@@ -19,8 +19,10 @@ Broder 1997, "On the resemblance and containment of documents"; Leskovec et al.,
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
 """
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,9 +46,9 @@ from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table
 from tokenmill.data.words.hashes import BLANKS, Bytes, Hashes, Ints
 from tokenmill.data.words.table import normals_of
-from tokenmill.native import compiled, compiled_lean, optional
+from tokenmill.native import compiled, compiled_inline, compiled_lean, optional
 from tokenmill.native.arrays import copy_into
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
@@ -69,6 +71,10 @@ NUMBER = np.uint64(0xB89E6875B980C644)
 """The hash of the word "0", to which every number is normalised unless numbers are distinguished."""
 _NGRAMS_PER_PASS = 2048
 """Number of n-grams that are hashed at a time. So many hashes stay in the processor's fastest cache."""
+_MIN_ROWS_FOR_32_BITS = 4
+"""Bands of fewer rows use 64-bit functions, since long texts can agree in a few 32-bit minima by chance."""
+_HASH_BITS: tuple[Literal[32, 64], ...] = (32, 64)
+Hashes32 = NDArray[np.uint32]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,6 +109,12 @@ class SignaturesConfig:
     """Ignore the licence paragraphs in a source file's top comments. They stay in the file's text."""
     save_signatures: bool = added(False)
     """Let ``run_together`` also write the output ``signatures``, for comparison with a later run."""
+    hash_bits: Literal[32, 64] = added(64)
+    """Width of the hash functions. 32 bits are faster, and find pairs with the same probability.
+
+    A band's hash always has 64 bits, and so have the functions in bands of fewer than four rows. With
+    ``--earlier``, the recipe takes the width of the earlier runs.
+    """
 
     def __post_init__(self) -> None:
         check_range(self, "ngram_words", "num_bands", "rows_per_band", at_least=1)
@@ -142,13 +154,23 @@ def run_together(config: SignaturesConfig, task: Task) -> None:
 
     The output ``clusters`` lists their members, and ``leaving`` the documents to drop.
     """
-    hasher = MinHasher(config)
-    # Hashes are comparable only under equal settings, so follow an index that was built with `numbers_alike`.
-    alike_hasher = MinHasher(replace(config, numbers_alike=True))
-    index_files = task.inputs(INDEX)
-    if index_files and all(settings_of(file) == alike_hasher.settings for file in index_files):
-        hasher = alike_hasher
+    hasher = _choose_hasher(config, task.inputs(INDEX))
     cluster_in_gang(task, config.reader, hasher, config.priority, saves_signatures=config.save_signatures)
+
+
+def _choose_hasher(config: SignaturesConfig, index: Sequence[Piece]) -> "MinHasher":
+    """Return the config's hasher, with the ``hash_bits`` and ``numbers_alike`` of the index if there is one.
+
+    Hashes are comparable only under equal settings. The gang refuses an index that differs in other settings.
+    """
+    if not index:
+        return MinHasher(config)
+    index_settings = set(map(settings_of, index))
+    for numbers_alike, hash_bits in itertools.product((config.numbers_alike, True), _HASH_BITS):
+        hasher = MinHasher(replace(config, numbers_alike=numbers_alike, hash_bits=hash_bits))
+        if index_settings == {hasher.settings}:
+            return hasher
+    return MinHasher(config)
 
 
 class MinHasher:
@@ -167,13 +189,16 @@ class MinHasher:
     def __init__(self, config: SignaturesConfig) -> None:
         self._config = config
         self.num_bands, rows_per_band = bands_and_rows(config)
-        self._functions = hash_functions(config)
-        self._function_table = np.array(self._functions)
         labels = []  # stored digests depend on these exact words
         if not config.numbers_alike:
             labels.append("numbers of tables")
         if config.skip_licence_headers:
             labels.append("no licence headers")
+        if config.hash_bits == 32 and rows_per_band >= _MIN_ROWS_FOR_32_BITS:
+            labels.append("32 bits")
+            self._functions = np.array([choose_multipliers_32(config)], np.uint64)
+        else:
+            self._functions = np.array(hash_functions(config))
         self.settings = settings_digest(
             "minhash", config.ngram_words, self.num_bands, rows_per_band, config.seed, *labels
         )
@@ -187,9 +212,7 @@ class MinHasher:
         if len(words) == 0:
             return False
         n = min(self._config.ngram_words, len(words))  # a shorter text is a single n-gram
-        multipliers, offsets = self._functions
-        minima = signature(words, n, multipliers, offsets)
-        row[:] = band_hashes(minima, self.num_bands)
+        row[:] = _hash_bands(words, n, self._functions, self.num_bands)
         return True
 
     def _hash_words(self, document: Document) -> Hashes:
@@ -219,7 +242,7 @@ class MinHasher:
         data = np.frombuffer(b"".join(texts), np.uint8)
         ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
         n = self._config.ngram_words
-        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, n, self._function_table, out)
+        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, n, self._functions, out)
         for index, document in enumerate(documents):
             if "language" in document.metadata and lexicon_of(document).segment is not None:
                 is_hashed[index] = False  # its language needs a word segmenter, which the kernel lacks
@@ -245,6 +268,30 @@ def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
     return odd_multipliers, table[1]
 
 
+def choose_multipliers_32(config: SignaturesConfig) -> Hashes32:
+    """Return the multipliers a of the 32-bit functions ``h(x) = (a low(x) + high(x)) mod 2 ** 32``.
+
+    ``low`` and ``high`` are the halves of an n-gram's 64-bit hash. Both halves must count: the signature of a
+    short text depends on a single n-gram, and among billions of texts many would share one half by chance.
+    The multipliers are even and odd in turn, so that two neighbouring functions determine all 64 bits.
+    """
+    multipliers = (hash_functions(config)[0] >> np.uint64(32)).astype(np.uint32)
+    multipliers[0::2] &= np.uint32(0xFFFFFFFE)
+    multipliers[1::2] |= np.uint32(1)
+    return multipliers
+
+
+@compiled
+def _hash_bands(words: Hashes, n: int, functions: Rows, num_bands: int) -> Hashes:
+    """Return the band hashes of a text that has at least n words.
+
+    ``functions`` has a row of multipliers and, for 64-bit functions, a second row of offsets.
+    """
+    if len(functions) == 1:
+        return band_hashes(signature_32(words, n, functions[0].astype(np.uint32)), num_bands)
+    return band_hashes(signature(words, n, functions[0], functions[1]), num_bands)
+
+
 @compiled
 def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
     """Return the smallest n-gram hash under each hash function. ``words`` has at least n word hashes."""
@@ -255,6 +302,22 @@ def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Ha
         ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
         ngram_hashes(words, n, first, ngrams)
         lower_minima(minima, ngrams, multipliers, offsets)
+    return minima
+
+
+@compiled
+def signature_32(words: Hashes, n: int, multipliers: Hashes32) -> Hashes32:
+    """Return the smallest n-gram hash under each function of ``choose_multipliers_32``, like ``signature``.
+
+    A vector holds twice as many of these functions, and AVX2 has no multiplication of 64-bit numbers.
+    """
+    minima = np.full(len(multipliers), np.uint32(0xFFFFFFFF), np.uint32)
+    num_ngrams = len(words) - n + 1
+    buffer = np.empty(min(num_ngrams, _NGRAMS_PER_PASS), np.uint64)
+    for first in range(0, num_ngrams, _NGRAMS_PER_PASS):
+        ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
+        ngram_hashes(words, n, first, ngrams)
+        _lower_minima_32(minima, ngrams, multipliers)
     return minima
 
 
@@ -297,9 +360,31 @@ def lower_minima(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: H
             minima[function] = min(minima[function], a * x0 + b, a * x1 + b, a * x2 + b, a * x3 + b)
 
 
+@compiled_lean
+def _lower_minima_32(minima: Hashes32, values: Hashes, multipliers: Hashes32) -> None:
+    """Lower the minimum of each 32-bit hash function, in the same way as ``lower_minima``."""
+    last = len(values) - 1
+    for start in range(0, len(values), 4):
+        x0 = values[start]
+        x1 = values[min(start + 1, last)]
+        x2 = values[min(start + 2, last)]
+        x3 = values[min(start + 3, last)]
+        for function in range(len(minima)):
+            a = multipliers[function]
+            smallest = min(_hash_32(a, x0), _hash_32(a, x1), _hash_32(a, x2), _hash_32(a, x3))
+            minima[function] = min(minima[function], smallest)
+
+
+@compiled_inline
+def _hash_32(multiplier: np.uint32, value: np.uint64) -> np.uint32:
+    """Apply a 32-bit hash function. Without the cast of each step, Numba would compute in 64 bits."""
+    product = np.uint32(multiplier * np.uint32(value))
+    return np.uint32(product + np.uint32(value >> np.uint64(32)))
+
+
 @compiled
-def band_hashes(minima: Hashes, num_bands: int) -> Hashes:
-    """Return one hash for each band of a signature, mixed as in ``ngram_hashes``."""
+def band_hashes(minima: Hashes | Hashes32, num_bands: int) -> Hashes:
+    """Return one 64-bit hash for each band of a signature, mixed as in ``ngram_hashes``."""
     rows_per_band = len(minima) // num_bands
     hashes = np.empty(num_bands, np.uint64)
     for band in range(num_bands):
@@ -333,7 +418,7 @@ def _hash_prose(
         folding: a lookup table that normalises characters, for example to lower case.
         blanks: a lookup table of the bytes that can begin whitespace.
         n: the number of words in an n-gram.
-        functions: the multipliers and the offsets of ``hash_functions``, [2, functions].
+        functions: the hash functions, as ``_hash_bands`` takes them.
         out: gets the band hashes, [texts, bands].
     """
     is_hashed = np.zeros(len(ends), np.bool_)
@@ -345,8 +430,7 @@ def _hash_prose(
             continue
         words, could_normalise = normals_of(text, folding, blanks)
         if could_normalise and len(words) >= n and _is_prose(words):
-            minima = signature(words, n, functions[0], functions[1])
-            copy_into(out[index], band_hashes(minima, out.shape[1]))
+            copy_into(out[index], _hash_bands(words, n, functions, out.shape[1]))
             is_hashed[index] = True
     return is_hashed
 

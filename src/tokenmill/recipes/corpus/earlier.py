@@ -57,9 +57,11 @@ _SIGNING_JOB = "earlier_signatures"
 _MERGING_JOB = "earlier_index"
 _HASH_OPTIONS = (
     *("ngram_words", "num_bands", "rows_per_band", "threshold", "false_positive_weight"),
-    *("seed", "numbers_alike", "skip_licence_headers"),
+    *("seed", "numbers_alike", "skip_licence_headers", "hash_bits"),
 )
 """The MinHash options that must be equal for signatures to be comparable."""
+_DEFAULT_HASH_BITS = 64
+"""The width of the hash functions in a job whose config omits it, as in all jobs before 0.8."""
 _RESULT = re.compile(r"(.+):([\w-]+)\.(signatures|documents)")
 """Matches an output of a run: ``RUN:job.signatures`` or ``RUN:job.documents``."""
 _MAX_NAMED_FILES = 2000
@@ -129,6 +131,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
         draft = draft.with_job(comparing_job, {**draft.jobs[comparing_job], "config": options})
         signing_job = draft.inputs_of(comparing_job).get("signatures", "").partition(".")[0]
     draft = _with_licence_headers(draft, runs, signing_job)
+    draft = _with_hash_bits(draft, runs, signing_job, where)
     crawl_input = _find_crawl(draft, signing_job if signing_job in draft.jobs else comparing_job)
     draft = _with_index(draft, comparing_job, runs)
     # These checks need the complete configs, so they run after the recipe is built.
@@ -327,6 +330,40 @@ def _with_licence_headers(draft: RecipeDraft, runs: Sequence[_EarlierRun], signi
     return draft.with_job(signing, {**draft.jobs[signing], "config": {**options, key: False}})
 
 
+def _with_hash_bits(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str, where: str) -> RecipeDraft:
+    """Give the job ``signing`` hash functions as wide as those of the earlier runs.
+
+    A width that the user has set by an override stays, and a later check refuses it if it differs.
+
+    Raises:
+        ConfigError: the earlier runs have different widths.
+    """
+    key = "hash_bits"
+    run_by_bits = {_get(run.signing.config, key): run for run in runs}
+    if len(run_by_bits) > 1:
+        narrow_runs = [run for run in runs if _get(run.signing.config, key) != _DEFAULT_HASH_BITS]
+        repairs = (
+            f"run the command of {run.url} again with --set jobs.{run.signing.name}.config.{key}="
+            f"{_DEFAULT_HASH_BITS}"
+            for run in narrow_runs
+        )
+        raise ConfigError(
+            "the earlier runs' MinHash signatures have different widths, so they cannot be compared",
+            where=where,
+            expected=f"the same {key} in all earlier runs",
+            got=", ".join(f"{bits} in {run.url}" for bits, run in sorted(run_by_bits.items())),
+            fix="; then ".join(repairs),
+        )
+    if signing not in draft.jobs or any(key in override for override in draft.overrides):
+        return draft
+    [earlier_bits] = run_by_bits
+    options = draft.jobs[signing].get("config") or {}
+    if not isinstance(options, Mapping) or _get(options, key) == earlier_bits:
+        return draft
+    _log.info("the MinHash signatures use %s: %d, like those of %s", key, earlier_bits, runs[0].url)
+    return draft.with_job(signing, {**draft.jobs[signing], "config": {**options, key: earlier_bits}})
+
+
 def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, recipe: Recipe) -> None:
     """Raise ConfigError if an earlier run's signatures were computed with other MinHash settings.
 
@@ -386,7 +423,7 @@ def _list_languages(jobs: Iterable[Job]) -> set[str]:
 
 
 def _get(options: Mapping[str, Any], key: str) -> Any:
-    return options.get(key, False)
+    return options.get(key, _DEFAULT_HASH_BITS if key == "hash_bits" else False)
 
 
 def _find_crawl(draft: RecipeDraft, job: str, seen: Sequence[str] = ()) -> str:

@@ -1,0 +1,35 @@
+# Data: Near-duplicate removal with MinHash, for any documents
+#
+# Keeps one of each group of similar documents, and changes no text (docs/reference/deduplication.md). The defaults
+# are FineWeb's: word 5-grams in 14 bands of 8 hashes, which match from a Jaccard similarity of about 0.75.
+#
+#     tokenmill run dedup --data DOCUMENTS
+#
+# - A table by two of its columns: --text-column title body --output unique.csv
+# - Only closer copies: --threshold 0.9
+name: dedup
+
+inputs:
+  documents: null  # document files: the output of any recipe, JSON lines, CSV, Parquet, text
+
+options:
+  - {name: threshold, key: jobs.signatures.config.threshold, help: Jaccard similarity for which the bands are chosen.}
+  - text-column
+
+jobs:
+  signatures:
+    entry: tokenmill.data.dedup.minhash.run_signatures
+    inputs: {documents: documents}
+  buckets:
+    entry: tokenmill.data.dedup.minhash.run_buckets
+    inputs: {signatures: signatures.signatures}
+    sharding: {mode: count}
+  clusters:
+    entry: tokenmill.data.dedup.minhash.run_clusters
+    inputs: {pairs: buckets.pairs, signatures: signatures.signatures}
+    sharding: {mode: whole}
+  dedup:
+    entry: tokenmill.data.dedup.minhash.run_filter
+    inputs: {documents: documents, clusters: clusters.clusters}
+    config: {reader: {input: documents}}
+    sharding: {over: documents}
