@@ -239,10 +239,10 @@ def test_child_process_cleanup_works_without_multiprocessing_forkserver_internal
 
 def test_trafilatura_extraction_works_when_its_private_modules_cannot_be_patched(take_away, monkeypatch):
     take_away("trafilatura.xpaths")
+    monkeypatch.setattr("trafilatura.__version__", "9.0.0")
     monkeypatch.setitem(sys.modules, "trafilatura.xpaths", None)
     with monkeypatch.context() as patch:  # trafilatura itself needs its parser afterwards
         patch.delattr("trafilatura.utils.HTML_PARSER", raising=False)
-        patch.setattr(extractors, "_cache_xpaths", extractors._cache_xpaths.__wrapped__)
         extract = extractors.trafilatura(frozenset())
     text = " ".join(["The river rose through the night."] * 12)
     assert extract(f"<html><body><article><p>{text}</p></article></body></html>") == text

@@ -13,6 +13,7 @@ import importlib
 import inspect
 import logging
 import sys
+from collections.abc import Sequence
 from typing import Any
 
 from tokenmill.base.installer import install_hint
@@ -76,6 +77,24 @@ def has_internal(name: str, arguments: str = "") -> bool:
 
 # Make torch.compile treat the result as a constant instead of tracing the lookup.
 has_internal._dynamo_marked_constant = True  # type: ignore[attr-defined]
+
+
+def is_tested_release(package: str, versions: Sequence[str]) -> bool:
+    """Return whether a library has one of some versions, which are listed oldest first. Warn once if not.
+
+    This guards code that relies on the behaviour of private functions, which no check of a name can confirm.
+    """
+    if package not in _verdicts:
+        installed = getattr(_find(package), "__version__", "of an unknown version")
+        _verdicts[package] = installed in versions
+        if installed not in versions:
+            _log.warning(
+                "warning: %s %s is untested, so it runs without tokenmill's speed-ups. To get them: %s",
+                package,
+                installed,
+                install_hint(f"{package}=={versions[-1]}"),
+            )
+    return _verdicts[package]
 
 
 def warn_of_fallback(name: str) -> None:

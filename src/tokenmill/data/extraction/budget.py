@@ -48,7 +48,9 @@ class Budget:
         """Return the drop reason for a page that exceeds any limit on its text, or else None."""
         if reason := self.size_breach(html):
             return reason
-        if html.count("<") > self.max_depth and depth_of(html) > self.max_depth:
+        # Only start tags add depth, and counting them is much cheaper than following them.
+        max_start_tags = html.count("<") - html.count("</")
+        if max_start_tags > self.max_depth and depth_of(html) > self.max_depth:
             return "too_deep"
         if max_attribute_count(html) > self.max_attributes:
             return "too_many_attributes"

@@ -7,29 +7,21 @@ Barbaresi 2021, "Trafilatura", ACL demo; Bevendorff et al. 2018, "Elastic ChatNo
 
 import importlib
 import logging
-import re
 from collections.abc import Callable, Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
-from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.internals import has_internal
 from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
 from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
-from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
 from tokenmill.native import optional
 
 __all__ = ["Extractor", "fast"]
 
 Extractor = Callable[[str], str]
-_REGEXP = {"re": "http://exslt.org/regular-expressions"}
-_ATTRIBUTE = lazy_pattern(r"@[\w-]+")
-_SINGLE_ELEMENT = lazy_pattern(r"\s*\.//\*\[(?!.*(?:/|\[\d))(?=.*@)", re.DOTALL)
-"""Matches the XPath expressions whose result depends only on a single element and its attributes."""
-_MAX_CACHED = 100_000
 
 
 def extractor_of(name: str, options: frozenset[str]) -> Extractor:
@@ -54,8 +46,11 @@ def trafilatura(options: frozenset[str]) -> Extractor:
     """Build the trafilatura extractor, without its duplicate check, which depends on earlier pages."""
     package = optional("trafilatura", "HTML extraction")
     logging.getLogger("trafilatura").setLevel(logging.CRITICAL)  # pages without text are counted elsewhere
+    # deferred: it imports lxml, which is optional
+    from tokenmill.data.extraction.shortcuts.replacements import build_replacements, replaced
+
     _disable_class_lookup()
-    _cache_xpaths()
+    replacements = build_replacements()
     arguments = {
         "favor_precision": "precision" in options,
         "include_tables": "tables" in options,
@@ -64,7 +59,8 @@ def trafilatura(options: frozenset[str]) -> Extractor:
     }
 
     def extract(html: str) -> str:
-        return package.extract(html, **arguments) or ""
+        with replaced(replacements):
+            return package.extract(html, **arguments) or ""
 
     return extract
 
@@ -85,57 +81,6 @@ def _disable_class_lookup() -> None:
                 entity=html.HtmlEntity,
             )
         )
-
-
-@cache
-def _cache_xpaths() -> None:
-    """Cache trafilatura's discard tests per combination of tag and attributes.
-
-    Regular expressions in XPath take a third of an extraction's time.
-    """
-    if not has_internal("trafilatura.xpaths"):
-        return
-    for name, expressions in vars(optional("trafilatura.xpaths", "HTML extraction")).items():
-        if not name.endswith("_XPATH") or not isinstance(expressions, list):
-            continue
-        for index, item in enumerate(expressions):
-            if _SINGLE_ELEMENT.match(getattr(item, "path", "")):
-                expressions[index] = Selection(item.path)
-
-
-class Selection:
-    """Evaluates an XPath expression that tests only an element's tag and attributes, with a cache.
-
-    Args:
-        path: an expression ``.//*[…]`` that can match only elements with one of the attributes that it names.
-    """
-
-    def __init__(self, path: str) -> None:
-        etree = optional("lxml.etree", "HTML extraction")
-        names = sorted(set(_ATTRIBUTE.findall(path)))
-        self.path = path
-        self._names = [name[1:] for name in names]
-        self._candidates = etree.XPath(f".//*[{' or '.join(names)}]")
-        self._matches = etree.XPath(path.replace(".//*", "self::*", 1), namespaces=_REGEXP)
-        self._cache: dict[tuple[str | None, ...], bool] = {}
-
-    def __call__(self, tree: Any) -> list[Any]:
-        """Return the matching elements in document order."""
-        if len(self._cache) > _MAX_CACHED:
-            self._cache.clear()
-        names = self._names
-        cached = self._cache
-        selected = []
-        for element in self._candidates(tree):
-            key = (element.tag, *map(element.get, names))
-            is_match = cached.get(key)
-            if is_match is None:
-                is_match = bool(self._matches(element))
-                if sum(len(value) for value in key if value) <= MAX_CACHED_CHARACTERS:
-                    cached[key] = is_match
-            if is_match:
-                selected.append(element)
-        return selected
 
 
 def fast(options: frozenset[str], version: int = NEWEST_VERSION) -> Extractor:
