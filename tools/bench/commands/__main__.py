@@ -1,6 +1,6 @@
 """Compare whole commands with plain scripts, Daft, datatrove, nanoGPT and release 0.6.0.
 
-    python -m tools.bench.commands DATA --peer VENV/bin/python --nanogpt CHECKOUT
+    python -m tools.bench.commands DATA --peer VENV/bin/python --datatrove VENV/bin/python --nanogpt CHECKOUT
     python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens dedup --formats jsonl --rounds 1
     python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens --marginal --sizes short
     python -m tools.bench.commands DATA --nanogpt CHECKOUT --only train --modes eager compiled
@@ -23,6 +23,7 @@ from pathlib import Path
 
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
+from tools.bench.commands.fineweb import compare_fineweb
 from tools.bench.commands.inputs import ROWS_PER_FILE, write_crawl, write_texts, write_three_rows
 from tools.lib.meter import measure
 from tools.lib.program import (
@@ -48,7 +49,7 @@ MARGINAL_LIMITS_AND_AIMS = {
     ("dedup", "long"): (0.7, 0.5),
     ("dedup", "short"): (1.3, 0.9),
 }
-WORKS = ("tokens", "dedup", "web", "start", "datatrove", "train")
+WORKS = ("tokens", "dedup", "web", "fineweb", "start", "datatrove", "train")
 MAX_PROCESS_MB = 500
 
 
@@ -256,6 +257,7 @@ def main() -> int:
     parser = new_parser(__doc__)
     parser.add_argument("data", type=Path, help="the outside data: text/, crawl-data/, page_types/ and lid/")
     parser.add_argument("--peer", type=Path, help="the Python of the plain scripts")
+    parser.add_argument("--datatrove", type=Path, help="the Python of datatrove, for fineweb")
     parser.add_argument("--nanogpt", type=Path, help="a checkout of nanoGPT")
     parser.add_argument("--modes", nargs="+", choices=nanogpt.MODES, default=["eager"], help="of train")
     parser.add_argument("--model", nargs="+", choices=nanogpt.MODELS, default=["gpt2"], help="ours, of train")
@@ -270,6 +272,8 @@ def main() -> int:
     options = parser.parse_args()
     if not options.peer and {"tokens", "dedup", "web"} & set(options.only):
         parser.error("tokens, dedup and web need --peer VENV/bin/python; --only chooses other rows")
+    if not options.datatrove and "fineweb" in options.only:
+        parser.error("fineweb needs --datatrove VENV/bin/python; --only chooses other rows")
     if not options.nanogpt and "train" in options.only:
         parser.error("train needs --nanogpt CHECKOUT; --only chooses other rows")
     print_versions()
@@ -280,6 +284,7 @@ def main() -> int:
             "tokens": compare_on_texts(bench, "tokens"),
             "dedup": compare_on_texts(bench, "dedup"),
             "web": compare_web(bench),
+            "fineweb": compare_fineweb(bench),
             "start": compare_start(bench),
             "datatrove": compare_datatrove(bench),
             "train": compare_training(bench),
