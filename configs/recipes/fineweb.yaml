@@ -20,7 +20,12 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
-options: [vocab-size, validation-share]
+options:
+  - vocab-size
+  - validation-share
+  - name: language-first
+    help: Drop pages in other languages before their extraction. Faster; reports the pages lost, from a sample.
+    set: {jobs.extract.config.language_first: true}
 
 jobs:
   # Section 3.2 and 3.3: URL filter, text of the page (favour precision), English at 0.65.

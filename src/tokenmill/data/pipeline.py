@@ -9,9 +9,10 @@ lists ours, and a custom block is a user's class. A port is a named output of a 
 """
 
 import functools
+import itertools
 from dataclasses import dataclass, field, replace
 
-from tokenmill.config.values import added
+from tokenmill.config.values import added, check_range
 from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, pieces_of, with_inputs
@@ -20,20 +21,26 @@ from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.data.classifiers.encoder_loading import PACKAGES as ENCODER_PACKAGES
 from tokenmill.data.extract import Extract, ExtractConfig
-from tokenmill.data.filters.base import Block
+from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.custom import CustomBlock, block_of, with_kind
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
+from tokenmill.data.filters.language import LanguageConfig
 from tokenmill.data.filters.mend_text import MendText, MendTextConfig
 from tokenmill.data.filters.on_prose import keeping_structure
+from tokenmill.data.filters.page_language import (
+    CheckedPageLanguage,
+    PageLanguageConfig,
+    derive_page_config,
+)
 from tokenmill.data.filters.where import Where, WhereConfig
 from tokenmill.data.readers import ReaderConfig, account_of
 from tokenmill.data.source_columns import find_file_without
 from tokenmill.data.writers import WriterConfig
-from tokenmill.errors import FixScope, TokenmillError
+from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
-from tokenmill.run_folder.jobs.workload import workload
+from tokenmill.run_folder.jobs.workload import Workload, workload
 
 # Some of these names are imported only because users import them from here.
 __all__ = [
@@ -76,10 +83,59 @@ class PipelineConfig:
     The filters then spare headings, short list items and paragraphs that mention JavaScript or cookies, and
     do not count punctuation as words.
     """
+    language_first: bool = added(False)
+    """Drop pages in other languages before their extraction, which saves time and may lose a few pages.
+
+    The block ``extract`` must be followed directly by ``language``. A block ``page_language`` with the same
+    model and languages then runs before both.
+    """
+    language_check_share: float = added(0.02)
+    """Share of the pages dropped by ``language_first`` that is extracted anyway, to estimate the loss."""
 
     def __post_init__(self) -> None:
         """Set the ``kind`` of each custom block to its class's dotted name, which workers import."""
         object.__setattr__(self, "blocks", tuple(map(with_kind, self.blocks)))
+        check_range(self, "language_check_share", at_least=0, at_most=1)
+        if self.language_first:
+            _find_extraction(self)
+        elif self.language_check_share != PipelineConfig.language_check_share:
+            raise ConfigError(
+                "language_check_share has no effect without language_first",
+                where="language_check_share",
+                fix="set language_first too, as with --language-first, or remove language_check_share",
+            )
+
+
+def _find_extraction(config: PipelineConfig) -> tuple[int, LanguageConfig]:
+    """Return the index of the block that ``language_first`` spares work, and the config of the next block.
+
+    Raises:
+        ConfigError: the pipeline has no such pair of blocks, or already tests the language of pages.
+    """
+    if any(isinstance(block, PageLanguageConfig) for block in config.blocks):
+        raise ConfigError(
+            "the block page_language already tests the language before the extraction",
+            where="language_first",
+            fix="remove either language_first or that block",
+        )
+    for index, (block, next_block) in enumerate(itertools.pairwise(config.blocks)):
+        if isinstance(block, ExtractConfig) and isinstance(next_block, LanguageConfig):
+            return index, next_block
+    raise ConfigError(
+        "language_first needs a pipeline that extracts pages and then tests their language",
+        where="language_first",
+        expected="the block extract, followed directly by the block language",
+        got=", ".join(str(getattr(block, "kind", "")) for block in config.blocks) or "no blocks",
+        fix="reorder the blocks, or remove language_first",
+    )
+
+
+def _estimate_workload(config: PipelineConfig) -> Workload:
+    blocks = list(config.blocks)
+    if config.language_first:
+        index, language = _find_extraction(config)
+        blocks.insert(index, derive_page_config(language))
+    return pipeline_workload(blocks, config.reader.input, config.writer, config.reader.format)
 
 
 def _declare_ports(config: PipelineConfig) -> Ports:
@@ -97,9 +153,7 @@ def _declare_ports(config: PipelineConfig) -> Ports:
 # `workload` its cost, and `Preloads` what a worker can load ahead of the first shard.
 @role("pipeline")
 @ports(_declare_ports)
-@workload(
-    lambda config: pipeline_workload(config.blocks, config.reader.input, config.writer, config.reader.format)
-)
+@workload(_estimate_workload)
 @Preloads(
     list_modules=preloading.list_modules,
     load_tables=preloading.load_tables,
@@ -113,7 +167,24 @@ def run(config: PipelineConfig, task: Task) -> None:
         ConfigError: a block's config is invalid.
     """
     blocks = [_build_block(config, index, task) for index in range(len(config.blocks))]
+    if config.language_first:
+        _insert_page_language(blocks, config, task)
     run_blocks(task, blocks, reader=_resolve_reader(config, task), writer=config.writer)
+
+
+def _insert_page_language(blocks: list[Block], config: PipelineConfig, task: Task) -> None:
+    """Insert the block that tests the language of pages before their extraction."""
+    index, language_config = _find_extraction(config)
+    # The sample shares the pipeline's extraction process. It needs a block `language` of its own, since that
+    # block counts the languages that it sees.
+    extract = blocks[index]
+    language = _build_block(config, index + 1, task)
+    assert isinstance(extract, Filter)
+    assert isinstance(language, Filter)
+    page_config = derive_page_config(with_inputs(language_config, task))
+    block = CheckedPageLanguage(page_config, [extract, language], config.language_check_share)
+    block.position = index + 1  # its options are those of the block `language`
+    blocks.insert(index, block)
 
 
 def _build_block(config: PipelineConfig, index: int, task: Task) -> Block:

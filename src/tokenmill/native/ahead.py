@@ -122,6 +122,8 @@ def name_sections(recipe: object) -> Iterator[str]:
             for block in blocks:
                 if isinstance(block, Mapping):
                     yield _name_section(str(block.get("kind")), {**config, **block})
+            if config.get("language_first"):  # this option of a pipeline adds a block
+                yield _name_section("page_language", config)
         case str() if recipe in sections() or _find_variants(recipe):
             yield recipe
         case [*parts]:

@@ -116,8 +116,10 @@ def _describe_english_default(identification: _Identification) -> str:
 
     Returns an empty string if there is nothing to warn about.
     """
-    num_dropped = identification.count("language/dropped/other_language")
-    num_judged = identification.count("language/documents_in")
+    # With `language_first`, most pages in other languages never reach the block `language`.
+    num_dropped_early = identification.count("page_language/dropped/other_language")
+    num_dropped = identification.count("language/dropped/other_language") + num_dropped_early
+    num_judged = identification.count("language/documents_in") + num_dropped_early
     if num_dropped <= _MAX_OTHER_LANGUAGE_SHARE * num_judged:
         return ""
     options = f"--set '{identification.format_key('language')}.languages=[de]'"

@@ -14,7 +14,12 @@ from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.experiment import experiment_html
 from tokenmill.operations.report_sections.jobs import job_html
 from tokenmill.operations.report_sections.parts import PASSING_STATES, fact_list, pill
-from tokenmill.operations.report_sections.results import key_figures_html, opt_outs_html, results_html
+from tokenmill.operations.report_sections.results import (
+    key_figures_html,
+    language_loss_html,
+    opt_outs_html,
+    results_html,
+)
 from tokenmill.operations.report_sections.run_warnings import warnings_html
 from tokenmill.operations.report_sections.scheduler import folded_scheduler_html
 
@@ -53,9 +58,11 @@ def _leading_parts(report: Mapping[str, Any]) -> dict[str, Html]:
     Data comes first in a run that processes documents and has neither a training job nor a sweep.
     """
     if not report["funnel"] or "sweep" in report or any(job.get("training") for job in report["jobs"]):
-        return {"Results": results_html(report), "Data": data_html(report)}
+        return {"Results": results_html(report), "Data": join(data_html(report), language_loss_html(report))}
     return {
-        "Data": join(key_figures_html(report), data_html(report), opt_outs_html(report)),
+        "Data": join(
+            key_figures_html(report), data_html(report), language_loss_html(report), opt_outs_html(report)
+        ),
         "Results": results_html(report, with_summary=False),
     }
 

@@ -20,6 +20,7 @@ from tokenmill.inputs.other_runs import merge_command_of_run
 from tokenmill.operations.column_warnings import list_column_warnings
 from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
 from tokenmill.operations.curves.stored import training_curves
+from tokenmill.operations.language_loss import language_loss_figures
 from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
@@ -222,7 +223,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     """
     print_funnel(report["funnel"], with_content=with_content)
     for job in report["jobs"]:
-        for table in consent_figures(job, only_notable=True):
+        for table in (*language_loss_figures(job), *consent_figures(job, only_notable=True)):
             _print_table(table)
     _print_token_counts(report)
     results = results_of(report)

@@ -4,7 +4,7 @@ It classifies only the longest paragraphs of a page, and so saves the work of ex
 ``language`` would drop.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -18,6 +18,7 @@ from tokenmill.data.extraction.fast.scan import scan
 from tokenmill.data.extraction.fast.text import block_texts, find_size_breach
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig, check_thresholds
+from tokenmill.data.filters.sample import draw
 from tokenmill.data.text.html_detection import is_html
 
 __all__ = ["PageLanguage", "PageLanguageConfig"]
@@ -29,6 +30,7 @@ _MIN_BYTES = 40
 """Paragraphs that are shorter than this are ignored."""
 _MIN_PAGE_BYTES = 300
 """A page is always kept if its longest paragraphs have less text than this in total."""
+_SAMPLE_SEED = "page_language"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +75,23 @@ class PageLanguageConfig:
         )
 
 
+def derive_page_config(language: LanguageConfig) -> PageLanguageConfig:
+    """Return the settings that drop pages ahead of a block ``language``, with its model and its languages.
+
+    A threshold that is below the default lowers the threshold for pages in the same proportion.
+    """
+
+    def scale(threshold: float) -> float:
+        return round(PageLanguageConfig.threshold * min(threshold / LanguageConfig.threshold, 1), 2)
+
+    return PageLanguageConfig(
+        model_path=language.model_path,
+        languages=language.languages,
+        threshold=scale(language.threshold),
+        thresholds={label: scale(threshold) for label, threshold in language.thresholds.items()},
+    )
+
+
 class PageLanguage(Filter, takes_batches=True):
     """Drops a page if none of its longest paragraphs is in a wanted language. In doubt, it keeps the page."""
 
@@ -107,3 +126,41 @@ class PageLanguage(Filter, takes_batches=True):
         document.text = "\n".join(samples)
         document.scanned = None
         return "other_language"
+
+
+class CheckedPageLanguage(PageLanguage, takes_batches=True):
+    """Drops pages like ``PageLanguage``, and checks on a sample of them whether the later blocks agree.
+
+    The sample is chosen by the documents' ids, so it does not depend on the shards. A sampled page is dropped
+    like any other. ``operations.language_loss`` estimates the loss from two counters:
+
+    - ``checked``: dropped pages in the sample.
+    - ``wrongly_dropped``: those of them that the later blocks would have kept.
+
+    Args:
+        config: settings.
+        later_blocks: the filters that extract a page's text and judge its language.
+        share: the share of the dropped pages that is checked.
+    """
+
+    def __init__(self, config: PageLanguageConfig, later_blocks: Sequence[Filter], share: float) -> None:
+        super().__init__(config)
+        self._later_blocks = later_blocks
+        self._share = share
+        self.tally.event("checked", 0)
+        self.tally.event("wrongly_dropped", 0)
+
+    def judge(self, document: Document) -> str | None:
+        """Judge a page, and pass a copy through the later blocks if it is dropped and in the sample."""
+        if draw(document.id, _SAMPLE_SEED) >= self._share:
+            return super().judge(document)
+        # Copy the page first, since a dropped page loses its HTML.
+        copy = Document(document.id, "", document.url, dict(document.metadata))
+        content = document.content
+        copy.text = content.decode() if isinstance(content, bytes) else content
+        reason = super().judge(document)
+        if reason is not None:
+            self.tally.event("checked")
+            if all(block.judge(copy) is None for block in self._later_blocks):
+                self.tally.event("wrongly_dropped")
+        return reason

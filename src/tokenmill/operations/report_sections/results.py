@@ -7,6 +7,7 @@ from tokenmill.html import units
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import card, figure_grid
 from tokenmill.operations.curves.stored import is_curve, training_curves
+from tokenmill.operations.language_loss import language_loss_figures
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.parts import tiles
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE, results_of
@@ -54,6 +55,12 @@ def opt_outs_html(report: Mapping[str, Any]) -> Html:
     """Render the section with each job's opt-outs, if any job reads web pages or filters by consent."""
     figures = [figure for job in report["jobs"] for figure in consent_figures(job)]
     return card("Opt-outs", figure_grid(figures))
+
+
+def language_loss_html(report: Mapping[str, Any]) -> Html:
+    """Render the section with the pages that were lost by testing the language before the extraction."""
+    figures = [figure for job in report["jobs"] for figure in language_loss_figures(job)]
+    return card("Language first", figure_grid(figures))
 
 
 def _list_shown_jobs(report: Mapping[str, Any]) -> list[_Job]:
