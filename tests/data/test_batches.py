@@ -9,11 +9,14 @@ import pytest
 from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data import batches
+from tokenmill.data.dedup import signing
 from tokenmill.data.dedup.minhash import MinHasher
 from tokenmill.data.dedup.signing import _order_stably
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.filters.regex import Regex
 from tokenmill.data.formats import reading
+from tokenmill.data.readers import read_lazily
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import folders_of
@@ -61,6 +64,27 @@ def test_batched_processing_gives_the_same_outputs_and_counters_as_unbatched(tmp
     monkeypatch.setattr(reading, "_MAX_LAYOUTS", 0)
     monkeypatch.delattr(MinHasher, "hash_batch")
     assert run_job(entry, rows, tmp_path / "single") == (files, counters)
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("entry", [entry for entry in JOBS if ".dedup." in entry])
+@pytest.mark.parametrize("more", [{}, {"language": "de", "url": "http://a.test/"}])
+def test_rows_kept_as_columns_get_the_same_signatures_as_documents(tmp_path, monkeypatch, entry, more):
+    rng = random.Random(0)
+    texts = [" ".join(rng.choices(WORDS + ODD_WORDS, k=20)) for _ in range(1200)] + ["", "red fox"] * 9
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("".join(json.dumps({"text": text, **more}) + "\n" for text in texts))
+    kinds = set()
+
+    def read_documents(*arguments):
+        for batch in read_lazily(*arguments):
+            kinds.add(type(batch))
+            yield list(batch)
+
+    from_columns = run_job(entry, str(rows), tmp_path / "columns")
+    monkeypatch.setattr(signing, "read_lazily", read_documents)
+    assert run_job(entry, str(rows), tmp_path / "documents") == from_columns
+    assert DocumentColumns in kinds
 
 
 def test_document_metadata_counts_toward_the_batch_size_limit():

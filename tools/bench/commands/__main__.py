@@ -142,7 +142,9 @@ def compare_with_release(bench: Bench, recipe: str, files: str) -> Row:
         flags = ["--set=jobs.signatures.config.priority.by=length"]
     checksums = []
     for is_release in (False, True):
-        bench.measure([*bench.own(recipe, files, is_release=is_release), *flags])
+        # The release has only 64-bit hash functions, and no option for their width.
+        width = ["--set=jobs.signatures.config.hash_bits=64"] if recipe == "dedup" and not is_release else []
+        bench.measure([*bench.own(recipe, files, is_release=is_release), *flags, *width])
         checksums.append(manifest_checksums(bench.out, job))
     return identical_row(f"{recipe}, {files}, against {RELEASE.name}", *checksums)
 

@@ -18,6 +18,7 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import lines, workloads
+from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES
 from tokenmill.data.dedup.tables import rows_of_files
@@ -88,7 +89,7 @@ class DropDuplicates(Filter, takes_batches=True):
 
     def choose_judged(self, batch: Batch) -> Batch:
         """Return the documents of a batch that are in a cluster. The remaining documents are only counted."""
-        keys = np.array([document.key for document in batch], np.uint64)
+        keys = list_keys(batch)
         is_member = self._keys.searchsorted(keys, "left") < self._keys.searchsorted(keys, "right")
         self._count(itertools.compress(batch, (~is_member).tolist()))
         return list(itertools.compress(batch, is_member.tolist()))

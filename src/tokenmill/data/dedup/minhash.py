@@ -40,6 +40,7 @@ from tokenmill.data.dedup.order import PriorityConfig, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_files.headers import strip_licence_header
 from tokenmill.data.words import lexicon_of
@@ -74,6 +75,8 @@ _NGRAMS_PER_PASS = 2048
 _MIN_ROWS_FOR_32_BITS = 4
 """Bands of fewer rows use 64-bit functions, since long texts can agree in a few 32-bit minima by chance."""
 _HASH_BITS: tuple[Literal[32, 64], ...] = (32, 64)
+_LANGUAGE_COLUMNS = ("language", "metadata")
+"""The columns of ``DocumentColumns.metadata`` that may name a document's language."""
 Hashes32 = NDArray[np.uint32]
 
 
@@ -243,6 +246,8 @@ class MinHasher:
         ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
         n = self._config.ngram_words
         is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, n, self._functions, out)
+        if type(documents) is DocumentColumns and documents.metadata.keys().isdisjoint(_LANGUAGE_COLUMNS):
+            return is_hashed
         for index, document in enumerate(documents):
             if "language" in document.metadata and lexicon_of(document).segment is not None:
                 is_hashed[index] = False  # its language needs a word segmenter, which the kernel lacks

@@ -20,7 +20,9 @@ import numpy as np
 
 from tokenmill.config.values import added
 from tokenmill.data.dedup.signatures import Rows
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, first_key
+from tokenmill.data.document_columns import DocumentColumns, list_field
+from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.words.hashes import Bytes
 
 __all__ = ["PriorityConfig"]
@@ -60,8 +62,7 @@ def priority_of(document: Document, config: PriorityConfig) -> int | None:
     True
     """
     if not config.by:
-        is_row = document.row_layout is not None and document.row_layout.is_whole
-        return document.key if is_row or config.first else 0
+        return document.key if _prefers_first(document.row_layout, config) else 0
     value = len(document.text) if config.by == "length" else document.metadata.get(config.by)
     if config.values:
         return config.values.index(str(value)) if str(value) in config.values else None
@@ -73,6 +74,11 @@ def priority_of(document: Document, config: PriorityConfig) -> int | None:
     # sign bit of any other.
     ascending: int = bits ^ _LAST if bits & _SIGN else bits | _SIGN
     return ascending if config.smallest else ascending ^ _LAST
+
+
+def _prefers_first(layout: RowLayout | None, config: PriorityConfig) -> bool:
+    """Return whether a document without a priority value is ranked by its position in the input."""
+    return config.first or (layout is not None and layout.is_whole)
 
 
 def _number(value: object) -> float | None:
@@ -113,13 +119,24 @@ def _hash_all(texts: Sequence[bytes], num_words: int) -> Rows:
     return np.frombuffer(b"".join(digests), "<u8").reshape(-1, num_words)
 
 
-def _encode_name(document: Document) -> bytes:
-    return f"{document.id}\0{document.url}".encode("utf-8", "surrogatepass")
+def _hash_names(documents: Sequence[Document]) -> Rows:
+    """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
+    names = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
+    return _hash_all([f"{name}\0{url}".encode("utf-8", "surrogatepass") for name, url in names], 1)
 
 
 def hash_name(document: Document) -> int:
     """Return a 64-bit hash of a document's id and URL."""
-    return int(_hash_all([_encode_name(document)], 1)[0, 0])
+    return int(_hash_names([document])[0, 0])
+
+
+def list_keys(documents: Sequence[Document]) -> Rows:
+    """Return the ``key`` of all documents, without building those that are kept as columns."""
+    if type(documents) is DocumentColumns:
+        positions = np.array(documents.positions, np.uint64)
+        assert (positions < first_key(1)).all()
+        return positions | np.uint64(first_key(documents.file_index))
+    return np.frombuffer(array("Q", [document.key for document in documents]), np.uint64)
 
 
 class SortKeys:
@@ -143,14 +160,19 @@ class SortKeys:
 
     def extend(self, documents: Sequence[Document], text_hashes: Rows) -> None:
         """Add several documents with their text hashes. After an error, none of them is added."""
-        priorities = [priority_of(document, self._config) for document in documents]
         rows = np.empty((len(documents), 4), np.uint64)
-        rows[:, 0] = array("Q", [document.key for document in documents])
-        rows[:, 1] = array("Q", [_LAST if priority is None else priority for priority in priorities])
+        rows[:, 0] = list_keys(documents)
+        num_without_priority = 0
+        if type(documents) is DocumentColumns and not self._config.by:
+            rows[:, 1] = rows[:, 0] if _prefers_first(documents.row_layout, self._config) else 0
+        else:
+            priorities = [priority_of(document, self._config) for document in documents]
+            rows[:, 1] = array("Q", [_LAST if priority is None else priority for priority in priorities])
+            num_without_priority = priorities.count(None)
         rows[:, 2] = text_hashes
-        rows[:, 3:] = _hash_all(list(map(_encode_name, documents)), 1)
+        rows[:, 3:] = _hash_names(documents)
         self._rows.frombytes(rows.tobytes())
-        self.without_priority += priorities.count(None)
+        self.without_priority += num_without_priority
 
     def rows(self) -> Rows:
         """Return a [documents, 4] array of key, priority, hash of the text, and hash of id and URL."""

@@ -12,12 +12,12 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from tokenmill.data.batches import Batch
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, hash_contents, runs_of
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_batches, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.row_text import RowText
 from tokenmill.data.task_reading import keep_rows
 from tokenmill.data.text.plain import encode_plain_forms
@@ -26,6 +26,8 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 __all__: list[str] = []
 
 _FIRST_ROWS = 1024
+_MAX_SINGLE_SHARE = 0.1
+"""If more of a batch's documents are needed, building all from their columns is faster than one by one."""
 
 
 class Hasher(Protocol):
@@ -93,19 +95,22 @@ def sign_pieces(
             yield piece
             ends.append(len(sort_keys))  # runs when the reader has finished this piece and asks for the next
 
-    def sign(batch: Batch) -> int:
+    def sign(batch: Sequence[Document]) -> int:
         """Add a batch's documents to the tables, and return how many had nothing to hash."""
         hashes = table.reserve(len(sort_keys), len(batch))
         text_hashes, is_hashed = _hash_batch(hasher, batch, hashes)
         if compares_text:
             _hash_other_content(batch, hashes, account)
+        if is_hashed.all():
+            sort_keys.extend(batch, text_hashes[:, 0])
+            return 0
         hashed = list(itertools.compress(batch, is_hashed.tolist()))
         # Move the hashed documents' rows to the front. The next batch overwrites the rows after them.
         hashes[: len(hashed)] = hashes[is_hashed]
         sort_keys.extend(hashed, text_hashes[is_hashed, 0])
         return len(batch) - len(hashed)
 
-    batches = read_batches(track_pieces(), reader, account)
+    batches = read_lazily(track_pieces(), reader, account)
     num_skipped = sum(count for _, count in DocumentGuard(task, "hashing").batches(batches, sign))
     report_reading(task, account)
     task.counters.add("signatures/documents", len(sort_keys))
@@ -115,7 +120,7 @@ def sign_pieces(
     return sort_signatures(hasher, table.rows(len(sort_keys)), sort_keys.rows(), ends)
 
 
-def _hash_batch(hasher: Hasher, batch: Batch, hashes: Rows) -> tuple[Rows, NDArray[np.bool_]]:
+def _hash_batch(hasher: Hasher, batch: Sequence[Document], hashes: Rows) -> tuple[Rows, NDArray[np.bool_]]:
     """Write a batch's band hashes into ``hashes``.
 
     Returns the content hashes of the texts, and a mask of the documents that were hashed.
@@ -125,18 +130,23 @@ def _hash_batch(hasher: Hasher, batch: Batch, hashes: Rows) -> tuple[Rows, NDArr
     is_hashed = np.zeros(len(batch), np.bool_)
     if hasattr(hasher, "hash_batch"):
         is_hashed = hasher.hash_batch(batch, texts, hashes)
-    for index in np.flatnonzero(~is_hashed).tolist():
+    unhashed = np.flatnonzero(~is_hashed).tolist()
+    if len(unhashed) > _MAX_SINGLE_SHARE * len(batch):
+        batch = list(batch)
+    for index in unhashed:
         first_half, second_half = text_hashes[index].tolist()
         is_hashed[index] = hasher.hash(batch[index], (first_half, second_half), hashes[index])
     return text_hashes, is_hashed
 
 
-def _hash_other_content(batch: Batch, hashes: Rows, account: Account) -> None:
+def _hash_other_content(batch: Sequence[Document], hashes: Rows, account: Account) -> None:
     """Make the hashes of table rows differ if they have equal texts but other images or tool calls.
 
     A job that returns the user's table also distinguishes the rows (x, "") and ("", x). In a corpus these
     count as the same text.
     """
+    if type(batch) is DocumentColumns and not (batch.row_layout and batch.row_layout.text_from):
+        return
     for index, document in enumerate(batch):
         layout = document.row_layout
         if layout is None or not layout.text_from or not (layout.is_whole or account.has_text_cells()):

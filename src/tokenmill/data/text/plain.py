@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.native import compiled, compiled_lean
 
 __all__ = [
@@ -84,7 +85,11 @@ def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
 
     One kernel call checks the whole batch, so the many documents that are already plain cost little.
     """
-    contents = [document.content for document in documents]
+    contents: Sequence[str | bytes]
+    if type(documents) is DocumentColumns:
+        contents = documents.texts
+    else:
+        contents = [document.content for document in documents]
     encoded = [
         text if isinstance(text, bytes) else text.encode("utf-8", "surrogatepass") for text in contents
     ]
@@ -92,8 +97,9 @@ def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
     is_changing = np.empty(len(encoded), np.bool_)
     _mark_changing(np.frombuffer(b"".join(encoded), np.uint8), ends, is_changing)
     for index in np.flatnonzero(is_changing).tolist():
-        text = documents[index].text
-        if any(blank in text for blank in NO_BREAK_SPACES):
+        content = contents[index]
+        text = content if isinstance(content, str) else documents[index].text
+        if any(map(text.__contains__, NO_BREAK_SPACES)):
             encoded[index] = Plain(text).data.tobytes()
         else:  # only the line ends change, so the text need not be encoded again
             encoded[index] = make_plain(np.frombuffer(encoded[index], np.uint8)).tobytes()
