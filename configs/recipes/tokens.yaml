@@ -32,7 +32,8 @@ jobs:
   tokens:
     entry: tokenmill.data.tokenize.run
     inputs: {documents: documents, tokenizer: tokenizer.tokenizer}
-    config: {heldout_share: 0.001}
+    # A batch also ends at 256 KiB of text, so only short rows fill it. They are cheaper in large batches.
+    config: {heldout_share: 0.001, batch_documents: 2048}
     sharding: {over: documents}
   # The order is computed once, so that a task of the merge reads only what its own outputs need.
   chunks:

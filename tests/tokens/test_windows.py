@@ -1,8 +1,10 @@
 """Long texts are encoded in windows, with the ids and spans that ``tokenizers`` gives the whole text."""
 
+import itertools
 import json
 import random
 
+import numpy as np
 import pytest
 import tokenizers
 from tokenizers import AddedToken, models, normalizers, pre_tokenizers, trainers
@@ -132,3 +134,25 @@ def test_fast_encoder_is_recreated_when_process_memory_grows(monkeypatch, growth
         assert fast.encode([PROSE]).ids.tolist() == tokenizer.backend().encode(PROSE).ids
         encoders.append(fast._encoder)
     assert len(set(map(id, encoders))) == num_encoders
+
+
+@pytest.mark.parametrize("block_bytes", [1, 2, 7, 1 << 20])
+def test_stripping_common_characters_keeps_every_character_that_may_be_unsafe(monkeypatch, block_bytes):
+    monkeypatch.setattr(engine, "_BLOCK_CHARACTERS", block_bytes)
+    common = "".join(map(chr, [*range(0x80), *range(0x2000, 0x2040)]))
+    assert engine.is_fast_safe(common)
+    text = "\u2065".join(common) + "\u212a\u1000\u3000\x80\U00022000\u017f\u2040\u201c"
+    kept = engine.strip_common(text.encode())
+    rare = [character for character in text if character not in common]
+    assert [character for character in kept if character not in common] == rare
+    assert block_bytes < len(text) or list(kept) == rare
+
+
+@pytest.mark.parametrize("length", [2, 3000])
+def test_selecting_encoded_texts_gives_their_ids_for_every_mask(length):
+    texts = [list(range(start, start + length * (start % 3))) for start in range(1, 6)]  # one is empty
+    for chosen in itertools.product([False, True], repeat=len(texts)):
+        selected = engine.Encoded.of(texts).select(np.array(chosen))
+        found = [selected.text(index).tolist() for index in range(len(selected))]
+        assert found == list(itertools.compress(texts, chosen))
+        assert (selected.ids.dtype, len(selected.ids)) == (np.uint32, sum(map(len, found)))

@@ -168,7 +168,8 @@ class ShardOutput:
         Raises:
             FormatError: an id is not in the vocabulary.
         """
-        if len(ids) and (int(ids.max()) >= self._vocab_size or int(ids.min()) < 0):
+        is_signed = ids.dtype.kind != "u"
+        if len(ids) and (int(ids.max()) >= self._vocab_size or (is_signed and int(ids.min()) < 0)):
             bad_position = int(np.flatnonzero((ids < 0) | (ids >= self._vocab_size))[0])
             document = self.num_documents + int(np.searchsorted(ends, bad_position, side="right"))
             raise FormatError(

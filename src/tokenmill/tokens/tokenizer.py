@@ -36,7 +36,7 @@ from tokenmill.tokens.engine import (
     find_slow_reason,
     has_huge_word,
     is_fast_safe,
-    strip_ascii,
+    strip_common,
 )
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
@@ -322,7 +322,7 @@ class Tokenizer:
     ) -> Encoded:
         assert self._fast is not None
         # One check of a batch costs less than one of each short text.
-        characters = strip_ascii(b"".join(utf8)) if utf8 else "".join(texts)
+        characters = strip_common(b"".join(utf8)) if utf8 else "".join(texts)
         is_safe = is_fast_safe(characters) and not has_huge_word(*texts)
         if is_safe and not self._fast.added.occur_in(*texts):
             return self._encode_plain(texts, utf8, end)

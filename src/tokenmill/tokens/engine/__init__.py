@@ -48,6 +48,8 @@ _MAX_CACHE_BYTES = 256 << 20
 _MIN_CACHE_BYTES = 64 << 20
 _MAX_CACHE_BYTES_PER_CHARACTER = 2
 """A cache that grows faster holds words that do not repeat, so it gets only the smaller budget."""
+_MIN_RUN_IDS = 256
+"""With this many ids for each border between chosen texts and others, slices are cheaper than a mask."""
 _BORDER_PROBES = (b"a", b"b ", b" c\n", b"", b"\n1", b"2", "\u0301'".encode(), b"s")
 """Texts whose ids would change if joining them in a batch affected the encoding at their borders."""
 
@@ -107,7 +109,15 @@ class Encoded:
     def select(self, chosen: NDArray[np.bool_]) -> "Encoded":
         """Return the texts that a boolean mask [D] selects."""
         lengths = self.count_ids()
-        return Encoded(ids=self.ids[np.repeat(chosen, lengths)], ends=np.cumsum(lengths[chosen]))
+        ends = np.cumsum(lengths[chosen])
+        # The indices at which runs of chosen texts start and end, in turn.
+        borders = np.flatnonzero(np.diff(chosen, prepend=False, append=False))
+        if len(borders) * _MIN_RUN_IDS > len(self.ids):
+            return Encoded(ids=self.ids[np.repeat(chosen, lengths)], ends=ends)
+        runs = np.where(borders > 0, self.ends[borders - 1], 0).reshape(-1, 2).tolist()
+        return Encoded(
+            ids=np.concatenate([self.ids[:0], *(self.ids[start:end] for start, end in runs)]), ends=ends
+        )
 
 
 @functools.cache
@@ -143,18 +153,30 @@ def is_fast_safe(text: str) -> bool:
     return True
 
 
-def strip_ascii(utf8: bytes) -> str:
-    """Return the characters outside ASCII, which are all that ``is_fast_safe`` needs of a text.
+def strip_common(utf8: bytes) -> str:
+    """Return a text without ASCII and common punctuation. ``is_fast_safe`` needs only what is left.
 
-    >>> strip_ascii("Grüße".encode())
+    The punctuation is U+2000 to U+203F, which includes quotes and dashes. In English text, these are nearly
+    all characters outside ASCII, and masking them costs much less than collecting them.
+
+    >>> strip_common("“Grüße”".encode())
     'üß'
     """
     if utf8.isascii():
         return ""
     data = np.frombuffer(utf8, np.uint8)
+    parts = []
     # ``compress`` takes eight bytes for each one that it keeps, so a long text is divided.
-    blocks = (data[start : start + _BLOCK_CHARACTERS] for start in range(0, len(data), _BLOCK_CHARACTERS))
-    return b"".join([block.compress(block > 0x7F).data for block in blocks]).decode()
+    for start in range(0, len(data), _BLOCK_CHARACTERS):
+        block = data[start : start + _BLOCK_CHARACTERS]
+        is_kept = block > 0x7F
+        # In UTF-8, the punctuation is E2 80 and one more byte. A character across two blocks is kept whole.
+        starts_punctuation = (block[:-2] == 0xE2) & (block[1:-1] == 0x80)
+        is_kept[:-2] ^= starts_punctuation
+        is_kept[1:-1] ^= starts_punctuation
+        is_kept[2:] ^= starts_punctuation
+        parts.append(block.compress(is_kept).data)
+    return b"".join(parts).decode()
 
 
 def has_huge_word(*texts: str) -> bool:
