@@ -12,7 +12,7 @@ trafilatura and lm-evaluation-harness are those of this environment. These comma
     cmake --build PEERS/llama.cpp/build -t llama-completion
     python -m venv PEERS/trl PEERS/datatrove PEERS/torchtitan
     PEERS/trl/bin/pip install -c constraints.txt trl torch
-    PEERS/torchtitan/bin/pip install -c constraints.txt torchtitan==0.3.0 torch
+    PEERS/torchtitan/bin/pip install -c constraints.txt torchtitan==0.3.0 torch triton
     PEERS/datatrove/bin/pip install 'datatrove[io,processing]==0.10.1' spacy 'tokenizers<1' lxml_html_clean
 
 Each timed command runs at a small size and a large size. Their difference gives the steady rate. A row is ok
@@ -46,6 +46,7 @@ PARTS = {
     "dump": (crawl.measure_dump, ""),
     "extraction": (parts.measure_extraction, "trafilatura"),
     "pretraining": (pretraining.measure_one_process, "nanoGPT"),
+    "two-ranks": (pretraining.measure_two_ranks, "torchtitan"),
     **{method: (partial(fine_tuning.measure_method, method), "TRL") for method in fine_tuning.METHODS},
     "evaluation": (parts.measure_evaluation, "lm-eval"),
     "decoding": (decoding.measure_decoding, "llama.cpp"),

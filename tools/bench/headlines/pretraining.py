@@ -1,4 +1,4 @@
-"""Pretraining in one process against nanoGPT."""
+"""Pretraining in one process against nanoGPT, and on two ranks against torchtitan."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -6,11 +6,13 @@ from functools import partial
 from tools.bench.commands import nanogpt
 from tools.bench.headlines.parts import DATA
 from tools.bench.headlines.timing import Setting, Sizes, speed_row, time_sides
+from tools.bench.two_ranks import sides
 from tools.lib.meter import Usage, measure
 from tools.lib.program import TOKENMILL, Row
 from tools.lib.shakespeare import split
 
 ONE_PROCESS = Sizes(10, 500, "steps")
+TWO_RANKS = Sizes(4, 150, "steps")
 TINY = Sizes(2, 4, "steps")
 
 
@@ -42,3 +44,20 @@ def measure_one_process(setting: Setting) -> Iterator[Row]:
         *timings, peer = time_sides([*(partial(run_own, model) for model in works), run_peer], sizes)
     for work, own in zip(works.values(), timings, strict=True):
         yield speed_row(work, own, peer, setting, is_same_work=nanogpt.is_same_size(own.result, peer.result))
+
+
+def measure_two_ranks(setting: Setting) -> Iterator[Row]:
+    """Yield the row of a pipeline with the 1F1B schedule. tools.bench.two_ranks has the other layouts."""
+    latest = {}
+
+    def run(index: int, num_steps: int) -> tuple[Usage, float]:
+        python = setting.peers / "torchtitan/bin/python"
+        latest[index] = sides.build_sides("1F1B", num_steps, setting.folder, python)[index]
+        usage = measure(*latest[index])
+        return usage, sides.read_losses(latest[index])[-1]
+
+    sizes = TINY if setting.is_tiny else TWO_RANKS
+    own, peer = time_sides([partial(run, 0), partial(run, 1)], sizes)
+    has_equal_losses = sides.find_loss_difference(*latest.values()) <= sides.MAX_LOSS_DIFFERENCE
+    work = f"1F1B on two ranks, 5M parameters, {sizes.large} steps"
+    yield speed_row(work, own, peer, setting, is_same_work=has_equal_losses)
