@@ -4,7 +4,8 @@ Entries such as ``data.pipeline`` declare the estimate as their workload, which 
 shards.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.by_language import ByLanguageConfig
@@ -18,7 +19,7 @@ __all__ = ["pipeline_workload"]
 _READ_AND_WRITE_SECONDS = 60.0
 _WIKITEXT_SECONDS = 6000.0  # a GB of XML takes 1,500 seconds, and bzip2 compresses it to a quarter
 _EXTRACTOR_SECONDS = {
-    "trafilatura": 1600.0,
+    "trafilatura": 900.0,
     "fast": 70.0,
     "resiliparse": 160.0,
     "article": 320.0,
@@ -32,7 +33,7 @@ _BLOCKS = {
     "split": 5.0,
     "structure_quality": 5.0,
     "where": 20.0,
-    "page_language": 40.0,
+    "page_language": 20.0,
     "language": 300.0,
     "by_language": 400.0,  # up to four filters
     "classifier": 400.0,
@@ -61,11 +62,38 @@ _KEPT_SHARES = {
 """The share of web text that each block keeps. Blocks that are not listed keep nearly all of it."""
 
 
+class _Rates(NamedTuple):
+    """The CPU seconds per GB of each extractor and each block."""
+
+    extractors: Mapping[str, float]
+    blocks: Mapping[str, float]
+    extracted_share: float
+    """The share of the pages that reaches the extractor after the block ``page_language``."""
+
+
+_RATES = _Rates(_EXTRACTOR_SECONDS, _BLOCKS, extracted_share=0.6)
+_FORMER_RATES = _Rates(
+    _EXTRACTOR_SECONDS | {"trafilatura": 1600.0}, _BLOCKS | {"page_language": 40.0}, extracted_share=1.0
+)
+
+
 def pipeline_workload(
     blocks: Sequence[object], reader_input: str, writer: WriterConfig, reader_format: str = "auto"
 ) -> Workload:
     """Estimate the workload of reading documents, passing them through ``blocks``, and writing them."""
+    return _estimate(blocks, reader_input, writer, reader_format, _RATES)
+
+
+def estimate_former_seconds(blocks: Sequence[object], reader_format: str) -> float:
+    """Return a pipeline's CPU seconds per GB as edition 9 estimated them, for the budgets of its runs."""
+    return _estimate(blocks, "", WriterConfig(), reader_format, _FORMER_RATES).seconds_per_gb
+
+
+def _estimate(
+    blocks: Sequence[object], reader_input: str, writer: WriterConfig, reader_format: str, rates: _Rates
+) -> Workload:
     seconds = _READ_AND_WRITE_SECONDS
+    extracted_share = 1.0
     kept_share = 1.0  # the share of the input that reaches the next block, by which its cost is scaled
     rejected_share = _MIN_REJECTED
     if reader_format == "mediawiki":
@@ -75,11 +103,14 @@ def pipeline_workload(
         if block is first_segmenting:
             seconds += kept_share * _SEGMENTER_SECONDS
         if isinstance(block, ExtractConfig):
-            seconds += kept_share * _EXTRACTOR_SECONDS[block.extractor]
+            seconds += kept_share * extracted_share * rates.extractors[block.extractor]
             kept_share *= _TEXT_SHARE
             continue
         kind = str(getattr(block, "kind", ""))
-        seconds += kept_share * _BLOCKS.get(kind, _OTHER_BLOCK_SECONDS)
+        seconds += kept_share * rates.blocks.get(kind, _OTHER_BLOCK_SECONDS)
+        if kind == "page_language":
+            # Only the time changes, since the share of the block `language` counts the same pages.
+            extracted_share = rates.extracted_share
         rejected_share += kept_share * (1 - _KEPT_SHARES.get(kind, 1.0))
         kept_share *= _KEPT_SHARES.get(kind, 1.0)
     outputs = {writer.port: kept_share} | (

@@ -88,6 +88,8 @@ class Change(enum.Enum):
     """The recipe ``evaluate`` has the jobs of ``tokenmill evaluate``, and scores a run's best step."""
     METRIC_AT_VALIDATION = _Since(edition=10)
     """A fine-tuning measures the metric of its task at each validation."""
+    FASTER_EXTRACTION = _Since(edition=10)
+    """A recipe's budget expects the faster trafilatura, and the time that ``page_language`` saves."""
 
     PROVENANCE = _Since(revision=2)
     """Token shards record where each document came from."""

@@ -99,9 +99,11 @@ class SummaryConfig:
 
 
 def _workload(config: StatisticsConfig) -> Workload:
+    whole_seconds = 1800 if config.tokenizer_input else 1500
+    unsampled_seconds = 200  # reading, grouping and the cheap measures cover every document
     return Workload(
         over=config.reader.input,
-        seconds_per_gb=1800 if config.tokenizer_input else 1500,
+        seconds_per_gb=unsampled_seconds + config.sample_share * (whole_seconds - unsampled_seconds),
         memory_per_byte=0.5,
         outputs={"tallies": 0.01, "values": 0.13 if config.values else 0},
     )

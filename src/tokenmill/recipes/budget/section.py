@@ -100,7 +100,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     if files:
         text = amount_of(
             [file for listed in files.values() for file in listed],
-            _page_seconds(draft.jobs[reading_job], place.at("jobs", reading_job)),
+            _page_seconds(draft.jobs[reading_job], place.at("jobs", reading_job), draft.edition),
             known_tokens=budget.text_tokens,
             # The estimate sizes the jobs, so an existing run keeps the estimate of its edition.
             as_common_crawl=not has_change(draft.edition, Change.YIELD_OF_OTHER_CRAWLS),
@@ -267,10 +267,18 @@ def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
     return kind
 
 
-def _page_seconds(job: JobValues, place: Place) -> float:
+def _page_seconds(job: JobValues, place: Place, edition: int) -> float:
     """Return the CPU seconds that a job takes for a GB of compressed pages."""
     function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
-    workload = workload_of(function, yaml_values.build(cls, job.get("config") or {}, place.at("config")))
+    config = yaml_values.build(cls, job.get("config") or {}, place.at("config"))
+    if not has_change(edition, Change.FASTER_EXTRACTION):
+        # deferred: the blocks take long to import, and only runs of earlier editions need them here
+        from tokenmill.data.block_costs import estimate_former_seconds
+        from tokenmill.data.pipeline import PipelineConfig
+
+        if isinstance(config, PipelineConfig):
+            return estimate_former_seconds(config.blocks, config.reader.format)
+    workload = workload_of(function, config)
     return workload.seconds_per_gb if workload else 0.0
 
 
