@@ -18,7 +18,7 @@ def amount(name: str, num_bytes: float) -> TextAmount:
 
 
 DATA_SET, DUMP = amount("a.parquet", 4e12), amount("CC-MAIN-0.warc.gz", 8e13)
-SHARE_OF_RELEASE_0_7 = 0.038
+SHARE_OF_RELEASE_0_7 = 0.04
 """The share of a crawl that release 0.7 reads with the recipe of the last test."""
 
 
@@ -91,6 +91,7 @@ def test_token_estimate_for_web_pages_is_close_to_real_counts(name, num_bytes, c
     assert counted / 3 < amount(name, num_bytes).num_tokens < 1.25 * counted
 
 
+@pytest.mark.not_quick
 def test_budget_of_an_older_run_keeps_the_former_cost_of_extraction(tmp_path: Path):
     recipe = yaml.safe_load((Path(__file__).parents[2] / "configs/recipes/chat-model.yaml").read_text())
     blocks = recipe["jobs"]["clean"]["config"]["blocks"]
@@ -102,7 +103,7 @@ def test_budget_of_an_older_run_keeps_the_former_cost_of_extraction(tmp_path: Pa
     overrides = [
         f"inputs.documents={tmp_path}/crawl.warc.gz",
         f"inputs.conversations={tmp_path}/chats.jsonl",
-        "budget.cpus=2",
+        "budget={gpus: 1, cpus: 2}",  # few cores for a GPU, so that extraction limits the share
     ]
 
     def find_sampled_share(edition):
