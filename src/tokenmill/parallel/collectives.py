@@ -415,7 +415,7 @@ def start_reduce_scatter(
     """
     if group.size == 1:
         output.copy_(tensor)
-    elif distributed.get_backend() == "gloo":
+    elif group.device.type == "cpu" and distributed.get_backend() == "gloo":
         return _begin("reduce_scatter", group, lambda: _GlooReduceScatter(tensor, output, group, sizes))
     if sizes is not None and len(set(sizes)) > 1:
         parts = list(torch.split(tensor, list(sizes)))
