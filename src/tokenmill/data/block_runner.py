@@ -125,7 +125,8 @@ class _RejectedOutput:
         if self._batch_size > 1:
             self._buffer[id(document)] = (block_name, reason)
         else:
-            self._write(document, block_name, reason)
+            self._record(document, block_name, reason)
+            self._write([document])
 
     def flush_after_each(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Yield the reader's batches unchanged, and write the buffered drops after each batch."""
@@ -133,24 +134,32 @@ class _RejectedOutput:
             self._batch_size = len(batch)
             yield batch  # the blocks run here, and call `add`
             self._batch_size = 0
-            for document in batch:
-                drop = self._buffer.pop(id(document), None)
-                if drop is not None:
-                    self._write(document, *drop)
+            if not self._buffer:
+                continue
+            dropped = [document for document in batch if id(document) in self._buffer]
+            for document in dropped:
+                self._record(document, *self._buffer.pop(id(document)))
             assert not self._buffer, "a batch block dropped a document that was not in its input"
+            self._write(dropped)
 
-    def _write(self, document: Document, block_name: str, reason: str) -> None:
+    def _record(self, document: Document, block_name: str, reason: str) -> None:
+        """Count a dropped document, and add the block and the reason to its metadata if it is written."""
         self._samples.reject(document, block_name, reason)
         count_content_kinds(document, f"rejected/{block_name}/{reason}", self._task.counters)
-        if self._writer is None:
+        if self._writer is not None:
+            document.annotate({"rejected_by": block_name, "reason": reason})
+
+    def _write(self, documents: Batch) -> None:
+        """Write recorded documents at once, or one at a time if the writer cannot take them all."""
+        if self._writer is None or self._writer.try_batch(documents):
             return
-        verdict = {"rejected_by": block_name, "reason": reason}
-        document.annotate(verdict)
-        try:
-            self._writer.write(document)
-        except FormatError as error:  # JSON cannot hold the document, so write only its name and the error
-            metadata = {**verdict, "error": f"{error.what}: {error.got}"}
-            self._writer.write(Document(shorten(document.id), "", shorten(document.url), metadata))
+        for document in documents:
+            try:
+                self._writer.write(document)
+            except FormatError as error:  # JSON cannot hold the document, so write its name and the error
+                metadata = {key: document.metadata[key] for key in ("rejected_by", "reason")}
+                metadata["error"] = f"{error.what}: {error.got}"
+                self._writer.write(Document(shorten(document.id), "", shorten(document.url), metadata))
 
 
 class _KeptOutput:
