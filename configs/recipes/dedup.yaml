@@ -36,5 +36,6 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: documents, clusters: clusters.clusters}
-    config: {reader: {input: documents}}
+    # Level 3 makes the files 5 % smaller, and takes half as long again to compress them.
+    config: {reader: {input: documents}, writer: {level: 2}}
     sharding: {over: documents}

@@ -2,14 +2,19 @@
 
 import json
 import random
+from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
 
+import tokenmill
 from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data import batches
+from tokenmill.data.column_bypass import ColumnBypass
 from tokenmill.data.dedup import signing
+from tokenmill.data.dedup.drop import DropDuplicates
 from tokenmill.data.dedup.minhash import MinHasher
 from tokenmill.data.dedup.signing import _order_stably
 from tokenmill.data.document import Document
@@ -85,6 +90,43 @@ def test_rows_kept_as_columns_get_the_same_signatures_as_documents(tmp_path, mon
     monkeypatch.setattr(signing, "read_lazily", read_documents)
     assert run_job(entry, str(rows), tmp_path / "documents") == from_columns
     assert DocumentColumns in kinds
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("max_file_bytes", [0, 100_000])
+@pytest.mark.parametrize("has_more_columns", [False, True])
+def test_rows_that_bypass_the_duplicate_filter_change_no_output_counter_or_figure(
+    tmp_path, monkeypatch, has_more_columns, max_file_bytes
+):
+    """With ``max_file_bytes`` the writer refuses whole batches, so the rows become documents after all."""
+    rng = random.Random(0)
+    rows = []
+    for number in range(4000):
+        text = " ".join(rng.choices(WORDS, k=12)) if number % 50 else ""
+        rows.append({"text": rng.choice(rows)["text"] if number % 7 == 6 else text})
+        if has_more_columns:
+            rows[-1] |= {"url": f"http://{number % 3}.test/", "cluster_size": number, "a": [number]}
+    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    overrides = [
+        f"inputs.documents={tmp_path}/rows.jsonl",
+        f"jobs.dedup.config.writer.max_file_bytes={max_file_bytes}",
+    ]
+
+    def run(name):
+        with mock.patch.object(DropDuplicates, "show", autospec=True, side_effect=show) as shown:
+            tokenmill.run("dedup", tmp_path / name, overrides, executor="local")
+        block, report = shown.call_args.args
+        outputs = folders_of(str(tmp_path / name))["dedup"].manifest()["outputs"]
+        figures = [figure for figure in report.figures if "CPU" not in figure["title"]]
+        return {each["name"]: each["sha256"] for each in outputs}, replace(block.tally, seconds=0), figures
+
+    show = DropDuplicates.show
+    mark = DropDuplicates.mark_judged_rows
+    with mock.patch.object(DropDuplicates, "mark_judged_rows", autospec=True, side_effect=mark) as marked:
+        with_bypass = run("columns")
+    assert marked.called
+    monkeypatch.setattr(ColumnBypass, "_can_split", lambda *_: False)
+    assert run("documents") == with_bypass
 
 
 def test_document_metadata_counts_toward_the_batch_size_limit():

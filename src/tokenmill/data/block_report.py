@@ -42,15 +42,20 @@ class Samples:
     def _may_show(self, document: Document) -> bool:
         return self.removals is None or not self.removals.match(document)
 
+    @property
+    def needs_kept(self) -> bool:
+        """True while there are too few examples of kept documents."""
+        return len(self.kept) < _MAX_KEPT
+
     def keep_batch(self, batch: Batch) -> None:
         """Add kept documents to the examples, until there are enough."""
-        if len(self.kept) < _MAX_KEPT:
+        if self.needs_kept:
             for document in batch:
                 self.keep(document)
 
     def keep(self, document: Document) -> None:
         """Add a kept document to the examples, unless there are enough."""
-        if len(self.kept) < _MAX_KEPT and self._may_show(document):
+        if self.needs_kept and self._may_show(document):
             self.kept.append(excerpt(document, ""))
 
     def reject(self, document: Document, block: str, reason: str) -> None:

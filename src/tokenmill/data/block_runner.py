@@ -21,6 +21,7 @@ from dataclasses import replace
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import Samples, count_content_kinds, report_blocks
+from tokenmill.data.column_bypass import ColumnBypass, ColumnFilter
 from tokenmill.data.document import EXTENSION as DOCUMENTS_EXTENSION
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
@@ -31,6 +32,7 @@ from tokenmill.data.readers import (
     ReaderConfig,
     account_of,
     read_batches,
+    read_lazily,
     report_reading,
 )
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
@@ -69,7 +71,6 @@ def run_blocks(
 
     pieces = pieces_of(task, reader.input)
     max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in pipeline) else 1
-    batches = read_batches(pieces, reader, account, max_documents=max_documents)
 
     with contextlib.ExitStack() as stack:
         # Open the outputs for the kept and the dropped documents.
@@ -87,7 +88,14 @@ def run_blocks(
         rejected = _RejectedOutput(task, rejected_writer, samples)
         kept = _KeptOutput(task, kept_writer, samples, rejected)
 
-        for batch in _chain_blocks(task, pipeline, batches, rejected):
+        if len(pipeline) == 1 and isinstance(pipeline[0], ColumnFilter) and kept_writer is not None:
+            bypass = ColumnBypass(pipeline[0], kept_writer, samples)
+            judged = bypass.split(read_lazily(pieces, reader, account, max_documents=max_documents))
+            unwritten: Iterator[Batch] = map(bypass.write, _chain_blocks(task, pipeline, judged, rejected))
+        else:
+            batches = read_batches(pieces, reader, account, max_documents=max_documents)
+            unwritten = _chain_blocks(task, pipeline, batches, rejected)
+        for batch in unwritten:
             kept.write(batch)
         # This raises if too much of the input was broken, so it comes before the writers finish their files.
         report_reading(task, account)

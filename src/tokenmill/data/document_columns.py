@@ -58,6 +58,18 @@ class DocumentColumns(Sequence[Document]):
             row_layout=self.row_layout,
         )
 
+    def select(self, mask: Sequence[bool]) -> "DocumentColumns":
+        """Return the rows for which ``mask`` is True."""
+        return DocumentColumns(
+            ids=list(itertools.compress(self.ids, mask)),
+            texts=list(itertools.compress(self.texts, mask)),
+            urls=list(itertools.compress(self.urls, mask)),
+            metadata={name: list(itertools.compress(column, mask)) for name, column in self.metadata.items()},
+            positions=list(itertools.compress(self.positions, mask)),
+            file_index=self.file_index,
+            row_layout=self.row_layout,
+        )
+
     def build_documents(self, kind: type[Document] = Document) -> list[Document]:
         """Return the documents as instances of ``kind``."""
         metadata = self.metadata.get("metadata") or list_records(self.metadata, len(self))

@@ -6,7 +6,7 @@ also leaves out the documents that a user has removed from the run.
 
 import functools
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Literal
@@ -155,7 +155,7 @@ class PortWriter:
         self._bytes += self._sink.write(self._update_cells(document))
         return True
 
-    def try_batch(self, batch: Sequence[Document]) -> bool:
+    def try_batch(self, batch: Iterable[Document]) -> bool:
         """Try to write a whole batch at once, and return whether that was possible.
 
         After False, nothing was written, and the caller must call ``write`` for each document.

@@ -7,8 +7,8 @@ the input.
 
 import bisect
 import itertools
-from collections import defaultdict
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -20,9 +20,10 @@ from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
-from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES
+from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES, Marks
 from tokenmill.data.dedup.tables import rows_of_files
 from tokenmill.data.document import Document
+from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
@@ -89,10 +90,34 @@ class DropDuplicates(Filter, takes_batches=True):
 
     def choose_judged(self, batch: Batch) -> Batch:
         """Return the documents of a batch that are in a cluster. The remaining documents are only counted."""
-        keys = list_keys(batch)
-        is_member = self._keys.searchsorted(keys, "left") < self._keys.searchsorted(keys, "right")
+        is_member = self._mark_members(batch)
         self._count(itertools.compress(batch, (~is_member).tolist()))
         return list(itertools.compress(batch, is_member.tolist()))
+
+    def mark_judged_rows(self, rows: DocumentColumns) -> list[bool]:
+        """Return a mask of the rows that are in a cluster, and count the other rows as read and kept."""
+        is_member = self._mark_members(rows)
+        is_unique = (~is_member).tolist()
+        texts = list(itertools.compress(rows.texts, is_unique))
+        num_bytes = sum([len(text.encode("utf-8", "surrogatepass")) for text in texts])
+        self.tally.documents_in += len(texts)
+        self.tally.documents_out += len(texts)
+        self.tally.bytes_in += num_bytes
+        self.tally.bytes_out += num_bytes
+        for url, count in Counter(itertools.compress(rows.urls, is_unique)).items():
+            self._read_by_domain[domain_of(url)] += count
+        if texts and rows.row_layout is not None and rows.row_layout.is_whole:
+            self.tally.event("rows", len(texts))
+            if not all(texts):
+                self.tally.event("rows_without_text", texts.count(""))
+        mask: list[bool] = is_member.tolist()
+        return mask
+
+    def _mark_members(self, documents: Sequence[Document]) -> Marks:
+        """Return a mask of the documents that are in a cluster."""
+        keys = list_keys(documents)
+        is_member: Marks = self._keys.searchsorted(keys, "left") < self._keys.searchsorted(keys, "right")
+        return is_member
 
     def _count(self, documents: Iterable[Document]) -> None:
         """Count documents by domain, and count those that are unchanged rows of the user's table."""
