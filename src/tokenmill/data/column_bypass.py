@@ -26,7 +26,10 @@ class ColumnFilter(Protocol):
     """A filter that can decide from the columns of a batch which rows it must judge."""
 
     def mark_judged_rows(self, rows: DocumentColumns) -> list[bool]:
-        """Return a mask of the rows that need ``judge``. The filter counts the other rows as kept."""
+        """Return a mask of the rows that need ``judge``. The other rows are kept unchanged."""
+
+    def count_unjudged_rows(self, rows: DocumentColumns, is_judged: Sequence[bool]) -> None:
+        """Add the rows that did not need ``judge`` to the filter's counters."""
 
 
 class ColumnBypass:
@@ -70,7 +73,10 @@ class ColumnBypass:
         if rows is None:
             return kept
         kept_by_position = {document.position: document for document in kept}
-        if self._writer.try_batch(self._merge(rows, kept_by_position)):
+        is_written = self._writer.try_batch(self._merge(rows, kept_by_position))
+        # Count after writing: each string now has its UTF-8 cached, so its size costs no second encoding.
+        self._block.count_unjudged_rows(rows, self._is_judged)
+        if is_written:
             return []
         self._is_enabled = False  # the writer will probably refuse the next batches too
         return [

@@ -7,6 +7,7 @@ the input.
 
 import bisect
 import itertools
+import operator
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -95,9 +96,13 @@ class DropDuplicates(Filter, takes_batches=True):
         return list(itertools.compress(batch, is_member.tolist()))
 
     def mark_judged_rows(self, rows: DocumentColumns) -> list[bool]:
-        """Return a mask of the rows that are in a cluster, and count the other rows as read and kept."""
-        is_member = self._mark_members(rows)
-        is_unique = (~is_member).tolist()
+        """Return a mask of the rows that are in a cluster."""
+        is_member: list[bool] = self._mark_members(rows).tolist()
+        return is_member
+
+    def count_unjudged_rows(self, rows: DocumentColumns, is_judged: Sequence[bool]) -> None:
+        """Count the rows that are in no cluster as read and kept."""
+        is_unique = list(map(operator.not_, is_judged))
         texts = list(itertools.compress(rows.texts, is_unique))
         num_bytes = sum([len(text.encode("utf-8", "surrogatepass")) for text in texts])
         self.tally.documents_in += len(texts)
@@ -110,8 +115,6 @@ class DropDuplicates(Filter, takes_batches=True):
             self.tally.event("rows", len(texts))
             if not all(texts):
                 self.tally.event("rows_without_text", texts.count(""))
-        mask: list[bool] = is_member.tolist()
-        return mask
 
     def _mark_members(self, documents: Sequence[Document]) -> Marks:
         """Return a mask of the documents that are in a cluster."""
