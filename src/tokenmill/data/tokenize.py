@@ -29,7 +29,7 @@ from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_he
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
-from tokenmill.data.text.html_detection import find_html
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.data.vocabulary.tokenizer_training import (
     TrainTokenizerConfig,
@@ -420,7 +420,7 @@ class _BatchEncoder:
             ids = tokenizer.encode_flat(texts, utf8=utf8, end=self._end)
         ids = ids.between(tokenizer.special.begin, ())
         # Update the counts last, since the guard repeats a batch that fails and would count it twice.
-        if num_pages := _count_raw_pages(valid):
+        if num_pages := _count_raw_pages(valid, utf8):
             self._task.counters.add("html_documents", num_pages)
         self.num_bytes += sum(map(len, utf8))
         self.num_slow_bytes += tokenizer.num_slow_bytes - slow_before
@@ -474,10 +474,12 @@ def _find_appended_ids(tokenizer: Tokenizer) -> list[int]:
     return list(encoding.ids[len(encoding.ids) - num_appended :])
 
 
-def _count_raw_pages(batch: Sequence[Document]) -> int:
+def _count_raw_pages(batch: Sequence[Document], utf8: Sequence[bytes]) -> int:
     """Count the documents that are raw HTML. Source files are exempt, since their markup is wanted."""
-    pages = find_html(list_field(batch, "text"))
-    return sum("repository" not in batch[index].metadata for index in pages)
+    texts = list_field(batch, "text")
+    bracket = ord("<")  # the search for a byte is much faster than that for a character
+    with_tags = [index for index, data in enumerate(utf8) if bracket in data]
+    return sum(is_html(texts[index]) and "repository" not in batch[index].metadata for index in with_tags)
 
 
 def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:

@@ -85,6 +85,7 @@ def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[ReadIt
     if source.returns_table and (not columns or any(map(_may_have_huge_number, columns.values()))):
         _count_huge_numbers(batch, source)
     if is_uniform(columns, source):
+        batch.values.clear()  # freeing the records is cheaper while they are in the processor's cache
         return count_uniform(build_uniform(columns, batch.positions, source), source)
     return filter(None, map(source.document, batch.values, batch.positions, itertools.repeat("text byte")))
 

@@ -4,7 +4,6 @@ Extraction, tokenization and the page language filter use this to tell raw pages
 """
 
 import re
-from collections.abc import Sequence
 
 from tokenmill.base.deferred import lazy_pattern
 
@@ -46,15 +45,3 @@ def is_html(text: str | bytes) -> bool:
         return False
     is_page = bool(opening[1])
     return is_page or not _MARKDOWN.search(text, 0, _HEAD_CHARACTERS)
-
-
-def find_html(texts: Sequence[str]) -> list[int]:
-    """Return the indices of the texts for which ``is_html`` holds.
-
-    >>> find_html(["A <p>", " <p>A", "", "<p>"])
-    [1, 3]
-    """
-    # A page begins with white space, a byte order mark or "<". Two comparisons rule out most other texts.
-    return [
-        index for index, text in enumerate(texts) if not "=" <= text < "~" and "<" in text and is_html(text)
-    ]

@@ -185,8 +185,9 @@ def has_huge_word(*texts: str) -> bool:
     The fast encoder would need 25 bytes for each letter. A run of one repeated letter does not count, since
     ``windows`` cannot split it for every tokenizer.
     """
-    long_texts = [text for text in texts if len(text) > _BLOCK_CHARACTERS]
-    for text in long_texts:
+    if sum(map(len, texts)) <= _BLOCK_CHARACTERS:
+        return False
+    for text in texts:
         for end in range(_BLOCK_CHARACTERS, len(text), _BLOCK_CHARACTERS):
             start = end - _BLOCK_CHARACTERS
             is_one_word = _LETTERS.fullmatch(text, start, end)
