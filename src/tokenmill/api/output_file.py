@@ -16,7 +16,7 @@ from tokenmill.data.batches import cut_batches
 from tokenmill.data.document import is_documents_file, to_line
 from tokenmill.data.flat_tables.shards import TableShard
 from tokenmill.data.flat_tables.stored_rows import (
-    DocumentColumns,
+    DocumentFields,
     ListedLines,
     OwnColumns,
     StoredFrames,
@@ -122,7 +122,7 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
             if keeps_columns or file_format in SHEET_FORMATS:
                 yield OwnColumns(part)
             else:
-                yield DocumentColumns(part, is_parquet=file_format == "parquet")
+                yield DocumentFields(part, is_parquet=file_format == "parquet")
 
     num_bytes = sum(piece.num_bytes for piece in pieces)
     num_workers = min(count_cores(), _MAX_WORKERS) if num_bytes >= _MIN_PARALLEL_BYTES else 1

@@ -7,7 +7,7 @@ of such a batch at once. Tokenization needs only ids, texts and URLs, and takes 
 
 import itertools
 import operator
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, overload
 
@@ -84,6 +84,15 @@ class DocumentColumns(Sequence[Document]):
 
 ReadItem = Document | DocumentColumns
 """An item that a format's reader yields. See ``ReadContext.max_column_rows``."""
+
+
+def unpack_items(items: Iterable[ReadItem]) -> Iterator[Document]:
+    """Yield each document of a reader's items."""
+    for item in items:
+        if isinstance(item, Document):
+            yield item
+        else:
+            yield from item
 
 
 def list_records(columns: Columns, num_records: int) -> list[dict[str, Any]]:

@@ -12,7 +12,7 @@ from dataclasses import replace
 import orjson
 
 from tokenmill.data.document import Document
-from tokenmill.data.document_columns import ReadItem
+from tokenmill.data.document_columns import ReadItem, unpack_items
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.row_layout import RowLayout, find_free_name
 from tokenmill.errors import InputError
@@ -63,7 +63,7 @@ def add_partition_columns(items: Iterator[ReadItem], source: ReadContext) -> Ite
         partitions = tuple(column for column in partitions if column.name in wanted)
     if not partitions or not source.account.reads_partitions():
         return items
-    documents = (document for item in items for document in ([item] if isinstance(item, Document) else item))
+    documents = unpack_items(items)
     return (_add_to_document(document, partitions) for document in documents)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -143,3 +144,19 @@ def test_number_beyond_64_bits_is_counted_among_uniform_rows(tmp_path, usual, nu
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     *_, noted = read(tmp_path / "a.jsonl", ReaderConfig(), "whole")
     assert noted.get("number_beyond_64_bits", 0) == expected
+
+
+def test_partition_column_is_added_to_each_of_many_uniform_rows(tmp_path):
+    pq.write_table(pa.table({"text": ["a"] * 100}), tmp_path / "a.parquet")
+    partitions = json.dumps({"partitions": [["lang", "string", "de"]]})
+    piece = replace(find_whole_piece(str(tmp_path / "a.parquet")), columns=partitions)
+    [batch] = read_lazily([piece], ReaderConfig(), Account())
+    assert [document.metadata for document in batch] == [{"lang": "de"}] * 100
+
+
+def test_source_files_are_read_from_many_uniform_rows_with_a_named_text_column(tmp_path):
+    rows = {"body": [f"x = {number}\n" for number in range(100)], "path": ["a.py"] * 100}
+    pq.write_table(pa.table(rows), tmp_path / "a.parquet")
+    config = ReaderConfig(format="code", text_key="body")
+    batches = read_batches([find_whole_piece(str(tmp_path / "a.parquet"))], config, Account())
+    assert [document.text for batch in batches for document in batch] == rows["body"]

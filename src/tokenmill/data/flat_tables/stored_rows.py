@@ -1,7 +1,7 @@
 """Read the stored documents of a run as table shards, for ``--output``.
 
 ``cut_stored_file`` cuts a documents file into small shards. ``OwnColumns`` then gives their rows with the
-columns of the user's input, and ``DocumentColumns`` with the columns id, text, url and metadata.
+columns of the user's input, and ``DocumentFields`` with the columns id, text, url and metadata.
 """
 
 import io
@@ -114,7 +114,7 @@ def _build_documents(records: Records) -> list[Document]:
 
 
 @dataclass(frozen=True)
-class DocumentColumns:
+class DocumentFields:
     """A shard whose rows have the columns id, text, url and metadata, as in the output files of jobs."""
 
     stored: ListedLines | StoredFrames
