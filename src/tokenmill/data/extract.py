@@ -14,6 +14,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast.text import find_size_breach, main_text
+from tokenmill.data.extraction.reuse import reusing
 from tokenmill.data.extraction.worker import Extraction, Worker
 from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
@@ -24,7 +25,7 @@ from tokenmill.data.row_text import RowText
 from tokenmill.data.table_rows import TableRows
 from tokenmill.data.text.html_detection import is_html, is_whole_page
 from tokenmill.data.wiki.reader import REVISION_KEY
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.job import Piece, Task
 
 __all__ = ["ExtractConfig"]
 
@@ -90,10 +91,12 @@ class Extract(Filter, takes_batches=True):
     Args:
         config: settings.
         pieces: the input files, whose types show which documents are table rows.
+        task: the running task, which then keeps the extraction process for its next shard.
     """
 
-    def __init__(self, config: ExtractConfig, pieces: Iterable[Piece] = ()) -> None:
+    def __init__(self, config: ExtractConfig, pieces: Iterable[Piece] = (), task: Task | None = None) -> None:
         super().__init__(config.kind)
+        self._task = None if config.extractor == "fast" else task
         self._rows = TableRows(pieces)
         options = {"precision": config.favour_precision, "tables": config.tables}
         options |= {"comments": config.comments, "alt_texts": config.alt_texts}
@@ -114,8 +117,9 @@ class Extract(Filter, takes_batches=True):
         self._worker = Worker(config.extractor, enabled_options, budget)
 
     def process(self, documents: Iterator[Document]) -> Iterator[Document]:
-        """Keep or drop each document, then stop the extraction process."""
-        with self._worker:
+        """Keep or drop each document, then stop the extraction process or keep it for the next shard."""
+        with reusing(self._worker, self._task) if self._task else self._worker as worker:
+            self._worker = worker
             yield from super().process(documents)
 
     def judge(self, document: Document) -> str | None:

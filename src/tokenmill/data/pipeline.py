@@ -195,7 +195,7 @@ def _build_block(config: PipelineConfig, index: int, task: Task) -> Block:
         if isinstance(block_config, EncoderConfig):  # a neural classifier, which runs on the job's resources
             block = EncoderClassifier(block_config, task.job.resources)
         elif isinstance(block_config, ExtractConfig):  # needs the files to distinguish table rows from pages
-            block = Extract(block_config, pieces_of(task, _resolve_reader(config, task).input))
+            block = Extract(block_config, pieces_of(task, _resolve_reader(config, task).input), task)
         elif isinstance(block_config, MendTextConfig):  # needs the files for the same reason
             block = MendText(block_config, pieces_of(task, _resolve_reader(config, task).input))
         elif isinstance(block_config, WhereConfig):

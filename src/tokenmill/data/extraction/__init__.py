@@ -3,6 +3,8 @@
     page ─budget─> too large: refused, with a reason
              └──> Worker ═══pipe═══> child: extractors ───> text, or an error with its name
 
+``reuse`` keeps the child for a task's next shard, and ``shortcuts`` makes trafilatura faster.
+
 ``pdf`` reads the lines of a PDF file in the same kind of process, with ``pdf_glyphs`` and ``pdf_direction``.
 ``pdf_margins`` removes running headers, and ``pdf_layout`` joins the remaining lines into text.
 

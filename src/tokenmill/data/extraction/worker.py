@@ -67,10 +67,14 @@ class Worker:
             str(self._budget.max_cpu_seconds),
             str(self._budget.max_memory_bytes),
         ]
+        self.settings = (self._command, self._budget)
+        """Workers with equal settings extract pages in the same way."""
         self._process: subprocess.Popen[bytes] | None = None
         self._end: weakref.finalize[..., Worker] | None = None
         self.num_starts = 0
         """Processes started so far."""
+        self.process_seconds = 0.0
+        """CPU time that the current process has spent on pages."""
 
     def __enter__(self) -> "Worker":
         return self
@@ -84,6 +88,7 @@ class Worker:
             self._end()
         self._process = None
         self._end = None
+        self.process_seconds = 0.0
 
     def extract(self, html: str) -> Extraction:
         """Extract a page, and return its text or a drop reason.
@@ -138,6 +143,7 @@ class Worker:
             process.kill()
             self.close()
             raise
+        self.process_seconds += seconds
         if status == child.DONE:
             return Extraction(text=text, cpu_seconds=seconds)
         error_type = text.split(":", 1)[0]
