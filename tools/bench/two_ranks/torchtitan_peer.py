@@ -69,7 +69,7 @@ class StoredBatches:
             yield {"input": rows[:, :-1].contiguous(), "positions": positions}, rows[:, 1:].contiguous()
 
 
-def build_model_spec(sizes: dict[str, Any], seq_len: int) -> Any:
+def build_model_spec(sizes: dict[str, Any], seq_len: int, *, fuse_qkv: bool) -> Any:
     """Return torchtitan's Llama 3 with the sizes of tokenmill's model."""
     spec = llama3.model_registry("debugmodel")
     model = spec.model
@@ -85,6 +85,7 @@ def build_model_spec(sizes: dict[str, Any], seq_len: int) -> Any:
         hidden_dim=sizes["intermediate_size"],
         rope=llama3.ComplexRoPE.Config(dim=sizes["head_dim"], max_seq_len=seq_len, theta=sizes["rope_theta"]),
         attn_backend="",
+        fuse_qkv=fuse_qkv,
     )
     return spec
 
@@ -96,8 +97,9 @@ def build_config(job: dict[str, Any]) -> Any:
         "DP": {"data_parallel_replicate_degree": 2},
         "TP": {"tensor_parallel_degree": 2},
     }
+    fuse_qkv = job["layout"] != "TP"  # with DTensor, three separate matmuls were slightly faster
     config = Trainer.Config(
-        model_spec=build_model_spec(job["model"], job["seq_len"]),
+        model_spec=build_model_spec(job["model"], job["seq_len"], fuse_qkv=fuse_qkv),
         loss=CrossEntropyLoss.Config(global_vocab_size=job["model"]["vocab_size"]),
         optimizer=default_adamw(lr=job["learning_rate"], weight_decay=0.0),
         activation_checkpoint=None,
