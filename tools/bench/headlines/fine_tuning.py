@@ -27,7 +27,7 @@ METHODS = {
 """Method -> its recipe, its job that trains, and the sources of its rows' answers."""
 FULL = {"num_answers": 8, "num_samples": 4, "max_new_tokens": 32, "max_characters": 500}
 TINY = {"num_answers": 2, "num_samples": 2, "max_new_tokens": 4, "max_characters": 100}
-STEPS = Sizes(1, 10, "steps")
+STEPS = Sizes(1, 12, "steps")
 TINY_STEPS = Sizes(1, 2, "steps")
 SFT_LIMITS = {"at_most": 0.48, "aim": 0.33}
 """The share of TRL's time that a step of SFT may take."""
