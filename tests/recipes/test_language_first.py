@@ -2,6 +2,7 @@
 
 import gzip
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,12 @@ import yaml
 import zstandard
 
 import tokenmill
-from tokenmill.data.extract import ExtractConfig
-from tokenmill.data.filters.language import LanguageConfig
-from tokenmill.data.filters.page_language import PageLanguageConfig, derive_page_config
+from tokenmill.data.document import Document
+from tokenmill.data.extract import Extract, ExtractConfig
+from tokenmill.data.filters.language import Language, LanguageConfig
+from tokenmill.data.filters.page_language import CheckedPageLanguage, PageLanguageConfig, derive_page_config
 from tokenmill.data.pipeline import PipelineConfig
+from tokenmill.data.rows import find_whole_piece
 from tokenmill.errors import ConfigError
 from tokenmill.native import ahead
 from tokenmill.operations.language_loss import language_loss_figures
@@ -118,6 +121,17 @@ def test_sample_depends_on_no_shards_and_changes_no_output(run_extraction):
 def test_pages_are_tested_for_the_languages_of_the_block_language(run_extraction, languages, num_kept):
     run, _ = run_extraction("run", {"language.languages": languages}, language_first=True)
     assert len(read_texts(run, "documents")) == num_kept
+
+
+def test_sampled_row_of_a_table_is_judged_as_a_row_in_any_file(tmp_path, shared_data):
+    """This row is not extracted, so its German comments make the default order drop it too."""
+    (tmp_path / "rows.jsonl").touch()
+    piece = replace(find_whole_piece(str(tmp_path / "rows.jsonl")), file_index=1)
+    language = LanguageConfig(model_path=str(shared_data / "lid/lid.176.ftz"))
+    later_blocks = [Extract(ExtractConfig(table_cells=False), [piece]), Language(language)]
+    block = CheckedPageLanguage(derive_page_config(language), later_blocks, share=1)
+    assert block.judge(Document("row", f"<html><body>{PAGES['hidden']}</body></html>", file_index=1))
+    assert block.tally.events == {"checked": 1, "wrongly_dropped": 0}
 
 
 def test_lower_thresholds_lower_those_for_pages_and_higher_ones_do_not():

@@ -4,7 +4,7 @@
     python -m tools.compare.same_text CRAWL/*.warc.gz --modes precision balanced
 
 Ours runs in its extraction process, as in a job. This process never builds it, so the trafilatura that is
-imported here is unmodified. Run this program before adding a release to `shortcuts.replacements`.
+imported here is unmodified. To test a new release, first add it to `shortcuts.replacements.TESTED_RELEASES`.
 """
 
 import logging
@@ -89,8 +89,12 @@ def main() -> int:
     )
     options = parser.parse_args()
     logging.getLogger("trafilatura").setLevel(logging.CRITICAL)
-    is_tested = trafilatura.__version__ in TESTED_RELEASES
-    print(f"trafilatura {trafilatura.__version__}, {'with' if is_tested else 'WITHOUT'} our shortcuts")
+    if trafilatura.__version__ not in TESTED_RELEASES:
+        parser.error(
+            f"trafilatura {trafilatura.__version__} runs without our shortcuts, so it would be compared with "
+            "itself; add it to TESTED_RELEASES in src/tokenmill/data/extraction/shortcuts/replacements.py"
+        )
+    print(f"trafilatura {trafilatura.__version__}")
     pages = list(read_archives(options.files) if options.files else read_all_pages(shared_data()))
     return report("same_text", [compare(pages, mode) for mode in options.modes], table=True)
 

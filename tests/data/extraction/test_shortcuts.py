@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 import trafilatura
 from lxml import etree, html
+from tools.compare import same_text
 from trafilatura import core, external, main_extractor, xpaths
 
 from tokenmill.base import internals
@@ -152,6 +153,14 @@ def test_unknown_release_runs_its_own_code_and_warns_once(monkeypatch, caplog):
         assert extractors.trafilatura(OPTIONS)(page) == extract_unmodified(page) != ""
     assert caplog.text.count("trafilatura 9.0.0 is untested") == 1
     assert f"trafilatura=={replacements.TESTED_RELEASES[-1]}" in caplog.text
+
+
+def test_comparison_on_real_pages_refuses_a_release_without_shortcuts(monkeypatch, capsys):
+    monkeypatch.setattr(trafilatura, "__version__", "9.0.0")
+    monkeypatch.setattr("sys.argv", ["same_text", "crawl.warc.gz"])
+    with pytest.raises(SystemExit):
+        same_text.main()
+    assert "compared with itself" in capsys.readouterr().err
 
 
 def test_trafilatura_gets_its_own_parts_back_after_an_error(monkeypatch):

@@ -154,8 +154,10 @@ class CheckedPageLanguage(PageLanguage, takes_batches=True):
         """Judge a page, and pass a copy through the later blocks if it is dropped and in the sample."""
         if draw(document.id, _SAMPLE_SEED) >= self._share:
             return super().judge(document)
-        # Copy the page first, since a dropped page loses its HTML.
-        copy = Document(document.id, "", document.url, dict(document.metadata))
+        # Copy the page first, since a dropped page loses its HTML. The block `extract` recognizes a table's
+        # row by its file and its layout.
+        copy = Document(document.id, "", document.url, dict(document.metadata), document.file_index)
+        copy.row_layout = document.row_layout
         content = document.content
         copy.text = content.decode() if isinstance(content, bytes) else content
         reason = super().judge(document)

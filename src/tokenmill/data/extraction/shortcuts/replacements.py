@@ -18,7 +18,10 @@ from tokenmill.data.extraction.shortcuts.marks import Marks, UnknownExpressionEr
 __all__: list[str] = []
 
 TESTED_RELEASES = ("2.3.1", "2.4.0")
-"""Before adding a release, read its changes for the assumptions that ``marks`` and ``fallbacks`` state."""
+"""Before adding a release, read its changes for the assumptions that ``marks`` and ``fallbacks`` state.
+
+After adding it, run ``python -m tools.compare.same_text``.
+"""
 _XPATH_LISTS = {
     "RAW_TREE_PRUNE_XPATH": ("core",),
     "REMOVE_COMMENTS_AND_LISTS_XPATH": ("core",),
