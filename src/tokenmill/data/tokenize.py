@@ -422,6 +422,8 @@ class _BatchEncoder:
         # Update the counts last, since the guard repeats a batch that fails and would count it twice.
         if num_pages := _count_raw_pages(valid, utf8):
             self._task.counters.add("html_documents", num_pages)
+        if not self._layout and not all(utf8):  # an empty file of a repository still has its name
+            self._task.counters.add("empty_text_documents", utf8.count(b""))
         self.num_bytes += sum(map(len, utf8))
         self.num_slow_bytes += tokenizer.num_slow_bytes - slow_before
         for error in errors:

@@ -23,6 +23,8 @@ A dataset about programming, for example, legitimately quotes a few pages.
 _TEXT_WARNINGS = {
     "html_documents": "Raw HTML was tokenized, with its tags and scripts, in {}. To get the text of pages, "
     "first run a recipe with the `extract` block, such as own-model or web.",
+    "empty_text_documents": "There was no text to tokenize in {}, so the shards hold only their begin and "
+    "end tokens, if any. To leave them out, remove the rows without text from the original input.",
     "read/noted/doc_may_keep_deleted_text": "The job read {} in Word's old .doc format, which keeps text "
     "that was deleted with tracked changes. To exclude that text, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
