@@ -124,3 +124,5 @@ def test_load_tokenizer_finds_tokenizer_and_config_among_input_files_by_name(tmp
     assert load(config="c", tokenizer="t").end_id == 0
     with pytest.raises(InputError, match=r"the input contains no tokenizer(.|\n)*got: notes"):
         load(notes="c")
+    with pytest.raises(InputError, match=r"SentencePiece file, rename it to tokenizer\.model"):
+        load(**{"mistral.model.v3": "c"})

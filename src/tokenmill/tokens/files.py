@@ -84,7 +84,8 @@ def load_tokenizer(
             where=where,
             expected=f"{TOKENIZER_NAME} or {PIECES_NAME}",
             got=", ".join(piece.name for piece in pieces) or "no files",
-            fix="set the job's input to a tokenizer.json, or to the output of a job that trains a tokenizer",
+            fix="set the job's input to a tokenizer.json, or to the output of a job that trains a tokenizer. "
+            f"If you have a SentencePiece file, rename it to {PIECES_NAME}",
         )
     data = storage.read_bytes(url)
     return Tokenizer(data, where=url, end_token=end_token, files=read_companions(urls), is_lazy=is_lazy)
