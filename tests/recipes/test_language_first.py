@@ -96,7 +96,7 @@ def test_full_check_reports_exactly_the_pages_that_the_default_order_keeps(run_e
     assert read_texts(first, "documents") == {url: text for url, text in expected.items() if "english" in url}
     # The checked pages are not counted as input of the later blocks.
     assert job["counters"]["extract/documents_in"] == job["counters"]["language/recognized/en"] == 3
-    sentence = "In a sample of 12 of them, 4 would have passed"
+    sentence = "Every dropped page was checked, and 4 would have passed"
     assert sentence in " ".join(capsys.readouterr().out.split())
     assert sentence in Path(first, "report.html").read_text()
 
@@ -163,6 +163,8 @@ def test_kernels_of_page_language_are_compiled_ahead():
     [
         (0, 0, 0, "none was lost"),
         (5, 5, 1, "exactly 1 page,"),
+        (5, 5, 1, "Every dropped page was checked, and 1 would have passed"),
+        (5, 4, 1, "In a sample of 4 of them, 1 would have passed"),
         # By SciPy's `binomtest`, Wilson's interval of 81 in 263 is 0.2553 to 0.3662.
         (1263, 263, 81, "389 pages (95% interval: 336 to 448)"),
     ],

@@ -38,20 +38,19 @@ def _describe_loss(job_name: str, *, num_dropped: int, num_checked: int, num_wro
     if not num_checked:
         option = f"--set jobs.{job_name}.config.language_check_share=1"
         return f"{dropped} None was in the sample, so the loss is unknown. To check all of them, add {option}"
-    sample = (
-        f"In a sample of {num_checked:,} of them, {num_wrong:,} would have passed the language filter "
-        "after the extraction."
-    )
+    passed = f"{num_wrong:,} would have passed the language filter after the extraction."
     if num_checked == num_dropped:
+        check = f"Every dropped page was checked, and {passed}"
         loss = f"So the loss is exactly {counted(num_wrong, 'page')}"
     else:
+        check = f"In a sample of {num_checked:,} of them, {passed}"
         estimate = round(num_dropped * num_wrong / num_checked)
         low, high = _estimate_interval(num_wrong, num_checked)
         num_unchecked = num_dropped - num_checked
         fewest = num_wrong + math.floor(low * num_unchecked)
         most = num_wrong + math.ceil(high * num_unchecked)
         loss = f"The estimated loss is {counted(estimate, 'page')} (95% interval: {fewest:,} to {most:,})"
-    return f"{dropped} {sample} {loss}, before any quality filter."
+    return f"{dropped} {check} {loss}, before any quality filter."
 
 
 def _estimate_interval(count: int, total: int) -> tuple[float, float]:

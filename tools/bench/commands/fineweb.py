@@ -1,7 +1,8 @@
 """The rows of `fineweb` against FineWeb's pipeline in datatrove, in the published order and language first.
 
-A marginal time is that of 642 real pages minus that of their first ten, per GB of HTML. Each side runs one
-task at a time. The two sides have different releases of trafilatura, so they keep only nearly the same pages.
+A marginal time is that of 642 real pages minus that of their first ten, per GB of decompressed WARC files.
+Each side runs one task at a time. The two sides have different releases of trafilatura, so they keep only
+nearly the same pages.
 """
 
 import gzip
