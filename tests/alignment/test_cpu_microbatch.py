@@ -68,6 +68,11 @@ def test_job_respects_its_request_its_cgroup_and_the_other_tasks(small, tmp_path
     monkeypatch.setattr(cpu_microbatch.os, "cpu_count", lambda: 2)
     assert chosen_tokens(with_memory(tmp_path / "alone", inputs, MUCH)) == 1024
     assert chosen_tokens(with_memory(tmp_path / "shared", inputs, MUCH, num_shards=2)) == 256
+    # Each task of a SLURM array has a cgroup of its own.
+    monkeypatch.setattr(JobFolder, "launch_order", lambda _: ["launch"])
+    for executor, expected in [("local", 256), ("slurm", 1024)]:
+        monkeypatch.setattr(JobFolder, "intent", lambda *_, executor=executor: {"executor": executor})
+        assert chosen_tokens(with_memory(tmp_path / executor, inputs, MUCH, num_shards=2)) == expected
 
 
 @pytest.mark.slow_except("sft-less")

@@ -264,7 +264,7 @@ def test_cpu_jobs_get_memory_estimates_but_are_neither_changed_nor_rejected(plan
     assert (resources["sft"].memory_bytes, estimates) == (6_000_000_000, {})
     found = estimate_jobs(load_recipe("sft", inputs("sft", "8b")))
     check_estimates(found)
-    assert "resources.memory_bytes" in found["sft"].problem
+    assert "--mem (resources.memory_bytes), or add --gradient-checkpointing" in found["sft"].problem
     assert list(found["sft"].values["config"].values()) == [256, "none", "optimizer"]
 
 

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.alignment.planning.fit import CPU_RESERVED_BYTES, choose
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.base import system
+from tokenmill.executors.launch import is_queued
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
@@ -61,18 +62,24 @@ def _gather_memory_bytes(task: Task, everyone: Group) -> int:
     requested_bytes = min((part.memory_bytes for part in resources.parts), default=resources.memory_bytes)
     host = socket.gethostname()
     num_local_tasks = gather_objects(host, everyone).count(host)
-    if task.job.layout != "gang":  # the job's other tasks may run on this machine too, one on each core
-        num_local_tasks = min(resources.tasks or task.num_shards, task.num_shards, os.cpu_count() or 1)
-    share_bytes = read_machine_bytes() // max(1, num_local_tasks)
+    cgroup = system.find_memory_cgroup()
+    if task.job.layout != "gang":
+        # The job's other tasks may run on this machine too, one on each core. They take nothing from a task
+        # that a scheduler has started: its cgroup is its own, or holds the requests of all packed tasks.
+        num_tasks = min(resources.tasks or task.num_shards, task.num_shards, os.cpu_count() or 1)
+        num_local_tasks = 1 if cgroup and _is_scheduled(task) else num_tasks
+    machine_bytes = int(_MAX_MACHINE_SHARE * system.read_physical_bytes())
+    if cgroup:
+        machine_bytes = min(machine_bytes, cgroup[0])
+    share_bytes = machine_bytes // max(1, num_local_tasks)
     # A request of 0 stands for all of a node's memory.
     return int(min(gather_objects(min(requested_bytes or share_bytes, share_bytes), everyone)))
 
 
-def read_machine_bytes() -> int:
-    """Return the memory that a job's tasks on this machine may take together, within their cgroup's limit."""
-    machine_bytes = int(_MAX_MACHINE_SHARE * os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    cgroup = system.find_memory_cgroup()
-    return min(machine_bytes, cgroup[0]) if cgroup else machine_bytes
+def _is_scheduled(task: Task) -> bool:
+    """Return whether the job's latest launch was given to a scheduler."""
+    folder = open_job_folder(task)
+    return any(is_queued(folder, launch) for launch in folder.launch_order()[-1:])
 
 
 def _keep_first_choice(task: Task, fitting_tokens: int) -> int:

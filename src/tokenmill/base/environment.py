@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 
-from tokenmill.base.system import LOOPBACK_INTERFACE
+from tokenmill.base.system import LOOPBACK_INTERFACE, read_physical_bytes
 
 __all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
 
@@ -44,7 +44,7 @@ def read_allocated_bytes() -> int:
     megabytes = int(variable("SLURM_MEM_PER_NODE") or 0)
     if not megabytes:
         megabytes = int(variable("SLURM_MEM_PER_CPU") or 0) * int(variable("SLURM_CPUS_ON_NODE") or 0)
-    return megabytes * 2**20 or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return megabytes * 2**20 or read_physical_bytes()
 
 
 @contextlib.contextmanager

@@ -266,6 +266,11 @@ def read_cgroup_bytes(folder: str) -> int:
     return sum(sizes.get(name, 0) for name in names)
 
 
+def read_physical_bytes() -> int:
+    """Return the bytes of physical memory that this machine has."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
 def read_available_bytes() -> int | None:
     """Return the bytes of memory that this job can still use on this machine, or None if unknown."""
     available_kib = _read_numbers("/proc/meminfo").get("MemAvailable")

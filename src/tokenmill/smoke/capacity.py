@@ -1,7 +1,5 @@
 """The number of ranks that a smoke test may start on this machine, for recipes and for scripts."""
 
-import os
-
 from tokenmill.base import system
 
 __all__: list[str] = []
@@ -19,5 +17,5 @@ def fits_here(num_ranks: int) -> bool:
         return True
     available_bytes = system.read_available_bytes()
     if available_bytes is None:  # as on macOS, where half of the memory is assumed to be free
-        available_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+        available_bytes = system.read_physical_bytes() // 2
     return num_ranks <= min(_MAX_RANKS, available_bytes // _RANK_BYTES)

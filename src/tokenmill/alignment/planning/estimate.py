@@ -134,9 +134,11 @@ def _estimate_setup(requested: Setup, request: EstimateRequest, max_tokens_key: 
         return estimate
     if not requested.is_gpu:
         problem = (
-            f"may need {gib(fit.peak.total)} GiB on a rank, but has {gib(limit)} GiB: raise "
-            "resources.memory_bytes"
+            f"may need {gib(fit.peak.total)} GiB on a rank with rows of the maximum length, but has "
+            f"{gib(limit)} GiB: raise --mem (resources.memory_bytes)"
         )
+        if requested.work.num_learnt and requested.parallel.recompute_kind != "full":
+            problem += ", or add --gradient-checkpointing"
         return replace(estimate, problem=problem)
     refused = refusal(requested, fit, is_gang=request.is_gang, max_tokens_key=max_tokens_key)
     refused.fill(refused.fix, f"{refused.fix}; if the GPUs are not {hardware.name}: --hardware NAME")

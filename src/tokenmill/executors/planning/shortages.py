@@ -6,7 +6,6 @@ that tokenmill chooses itself, because the recipe does not set them.
 """
 
 import math
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -190,4 +189,4 @@ def _find_limit(job: Job, needed: int, executor: Executor) -> int:
         return limit if limit > job.resources.memory_bytes else needed
     if executor.queues:
         return needed
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")  # this machine's memory
+    return system.read_physical_bytes()
