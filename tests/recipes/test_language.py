@@ -21,6 +21,7 @@ from tokenmill.data.multilingual.names import find_language
 from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.recipes.corpus import language as option
+from tokenmill.recipes.corpus.english_filters import warn_of_english_filters
 from tokenmill.recipes.loading import find_recipe, load_edition
 from tokenmill.run_folder.jobs.workload import workload_of
 
@@ -369,3 +370,36 @@ def test_expected_tokens_from_common_crawl_scale_with_share_of_language(tmp_path
         return load("chat-model", *given, *more, need_inputs=True)["size"].config["expected_tokens"]
 
     assert expected_tokens("language=de") / expected_tokens() == pytest.approx(factor, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("name", "overrides", "warns"),
+    [
+        ("fineweb", ["language.languages=[de, en]"], True),
+        ("fineweb", ["language.languages=[de, en]", "extract.language_first=true"], True),
+        ("fineweb", ["language.languages=[eng_Latn]"], False),
+        ("fineweb", ["language.languages=[de]", "gopher_quality.stop_words=[der, und]"], False),
+        ("web", ["language.languages=[de, en]"], True),
+        ("web", ["language=de,en"], False),
+        ("web", ["language=de"], False),
+        ("own-model", ["language=de"], False),
+        ("yi", [], False),  # it keeps Chinese, and requires no stop words
+    ],
+)
+def test_english_stop_words_after_another_language_give_a_warning(name, overrides, warns, caplog):
+    warn_of_english_filters(recipes.load_recipe(name, overrides, need_inputs=False))
+    assert ("keeps de, but" in caplog.text) == ("`web --language de,en`" in caplog.text) == warns
+    assert ("set up for English" in caplog.text) == warns
+
+
+def test_loading_a_recipe_for_a_run_warns_of_english_filters(crawl, caplog, monkeypatch):
+    monkeypatch.setattr(LanguageConfig, "check_files", lambda *_: None)  # it would download lid.176
+    load("web", crawl, "language.languages=[de, en]", need_inputs=True)
+    assert "keeps de, but the quality filters" in caplog.text
+
+
+def test_recipe_without_the_option_names_the_recipes_that_have_it():
+    with pytest.raises(ConfigError, match="the recipe fineweb has no option --language") as caught:
+        load("fineweb", "language=de,en")
+    named = caught.value.fix.rpartition(": ")[2].split(", ")
+    assert set(named) == {*OTHER_RECIPES, "documents", "fineweb-2"}

@@ -20,6 +20,7 @@ from tokenmill.executors.sites.site import Site, build_site
 from tokenmill.inputs.named_files import find, is_path, named_files
 from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.building import build_job, build_recipe
+from tokenmill.recipes.corpus.english_filters import warn_of_english_filters
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
@@ -195,6 +196,7 @@ def recipe_of_values(
     )
     if need_inputs:
         warn_of_uncleaned_inputs(recipe)
+        warn_of_english_filters(recipe)
     return recipe
 
 

@@ -63,7 +63,8 @@ def format_summary(summary: PlanSummary, recipe: Recipe, *, has_details: bool) -
     # Add the messages while there is room. One line is kept free for the closing line.
     messages = [("stops", text) for text in summary.stops or [_NO_STOPS]]
     messages += [("skipped", text) for text in summary.unchecked]
-    messages += [("warning", text) for text in summary.warnings]
+    # A logged warning may have the label already, since `run` prints it as it is.
+    messages += [("warning", text.removeprefix("warning: ")) for text in summary.warnings]
     truncated = []
     for label, text in messages:
         num_free_lines = min(_MAX_MESSAGE_LINES, max_lines - 1 - len(lines))

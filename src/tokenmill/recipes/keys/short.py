@@ -24,6 +24,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
+from tokenmill.recipes.keys.language_option import refuse_missing_language_option
 from tokenmill.recipes.keys.options import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.keys.outline import MODEL_INPUTS, RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import (
@@ -206,6 +207,7 @@ def _choose_full_key(
         parents = [key.path for key in keys if key.is_open and _matches_short_key(path[:length], key.path)]
         matches = matches or [parent + path[length:] for parent in parents]
     matches = [full for full in matches if full[-2:] not in _LATEST_KEYS] or matches
+    refuse_missing_language_option(outline.values.mapping.get("name"), path, matches, override)
     if len(matches) == 1:
         return matches[0]
     ignored_jobs = {
