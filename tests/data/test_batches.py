@@ -1,7 +1,9 @@
 """Processing documents in batches changes no byte of a job's output, and batches stay small."""
 
+import hashlib
 import json
 import random
+import re
 from dataclasses import replace
 from unittest import mock
 
@@ -13,20 +15,27 @@ from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data import batches
 from tokenmill.data.column_bypass import ColumnBypass
+from tokenmill.data.column_lines import dump_columns
 from tokenmill.data.dedup import signing
+from tokenmill.data.dedup.blake2 import hash_texts
 from tokenmill.data.dedup.drop import DropDuplicates
 from tokenmill.data.dedup.minhash import MinHasher
+from tokenmill.data.dedup.order import _hash_names, hash_name
 from tokenmill.data.dedup.signing import _order_stably
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, to_line
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.filters.regex import Regex
-from tokenmill.data.formats import reading
+from tokenmill.data.formats import flat_lines, reading
+from tokenmill.data.packed_texts import pack_texts
 from tokenmill.data.readers import read_lazily
+from tokenmill.data.row_layout import RowLayout
+from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import folders_of
 
 WORDS = ["red", "fox", "Café", "jumps", "over", "the", "dog,", "and", "runs", "far"] * 8
+ESCAPED_WORDS = ['",', ",\n,", "\\", "\x00\r", "]", "é\u2028", "😀"]
 ODD_WORDS = ["12", "河流", "\r\n", " \n", "\xa0", "🙂", "--"]
 JOBS = {
     "tokenmill.data.pipeline.run": {
@@ -93,20 +102,24 @@ def test_rows_kept_as_columns_get_the_same_signatures_as_documents(tmp_path, mon
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("max_file_bytes", [0, 100_000])
-@pytest.mark.parametrize("has_more_columns", [False, True])
+@pytest.mark.parametrize(
+    ("more", "max_file_bytes", "is_bypassed"),
+    [((), 0, True), (("url", "z", "a"), 0, True), (("url", "cluster_size"), 0, False), ((), 100_000, False)],
+)
 def test_rows_that_bypass_the_duplicate_filter_change_no_output_counter_or_figure(
-    tmp_path, monkeypatch, has_more_columns, max_file_bytes
+    tmp_path, monkeypatch, more, max_file_bytes, is_bypassed
 ):
-    """With ``max_file_bytes`` the writer refuses whole batches, so the rows become documents after all."""
+    """A column that the filter overwrites needs documents, and so does a limit on the size of files."""
     rng = random.Random(0)
     rows = []
-    for number in range(4000):
-        text = " ".join(rng.choices(WORDS, k=12)) if number % 50 else ""
+    for number in range(6000):
+        text = " ".join(rng.choices(WORDS + ESCAPED_WORDS, k=12)) if number % 50 else ""
         rows.append({"text": rng.choice(rows)["text"] if number % 7 == 6 else text})
-        if has_more_columns:
-            rows[-1] |= {"url": f"http://{number % 3}.test/", "cluster_size": number, "a": [number]}
-    (tmp_path / "rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        cells = {"url": f"http://{number % 3}.test/", "cluster_size": number, "z": {"b": text, "a": None}}
+        rows[-1] |= {key: cells.get(key, [number]) for key in more}
+    lines = [json.dumps(row) + "\n" for row in rows]
+    lines[3000:3002] = ['{"text": "cut off\n', '{"text": "half a pair: \\ud83d"}\n']
+    (tmp_path / "rows.jsonl").write_text("".join(lines))
     overrides = [
         f"inputs.documents={tmp_path}/rows.jsonl",
         f"jobs.dedup.config.writer.max_file_bytes={max_file_bytes}",
@@ -121,12 +134,63 @@ def test_rows_that_bypass_the_duplicate_filter_change_no_output_counter_or_figur
         return {each["name"]: each["sha256"] for each in outputs}, replace(block.tally, seconds=0), figures
 
     show = DropDuplicates.show
-    mark = DropDuplicates.mark_judged_rows
-    with mock.patch.object(DropDuplicates, "mark_judged_rows", autospec=True, side_effect=mark) as marked:
+    judge = DropDuplicates.judge_columns
+    with mock.patch.object(DropDuplicates, "judge_columns", autospec=True, side_effect=judge) as judged:
         with_bypass = run("columns")
-    assert marked.called
-    monkeypatch.setattr(ColumnBypass, "_can_split", lambda *_: False)
+    assert judged.called == is_bypassed
+    monkeypatch.setattr(ColumnBypass, "_can_divert", lambda *_: False)
+    monkeypatch.setattr(flat_lines, "_parse_columns", lambda *_: None)
     assert run("documents") == with_bypass
+
+
+@pytest.mark.parametrize("layout", [None, RowLayout(columns=("text", "z"), places=(("text", "text"),))])
+@pytest.mark.parametrize("urls", [[""] * 8, ["", *ESCAPED_WORDS]])
+def test_columns_are_serialised_like_single_documents(layout, urls):
+    texts = ["", *ESCAPED_WORDS]
+    records = [{"z": {"b": text, "a": [1.5, None]}, "a": text} if "," in text else {} for text in texts]
+    cells = zip(texts, texts, urls, records, strict=True)
+    lines = [to_line(Document(*row, row_layout=layout)) for row in cells]
+    rows = DocumentColumns(
+        ids=texts,
+        texts=texts,
+        urls=urls,
+        metadata={"metadata": records},
+        positions=range(8),
+        file_index=0,
+        row_layout=layout,
+    )
+    assert bytes(dump_columns(rows)) == b"".join(lines)
+    assert [json.loads(line)["text"] for line in lines] == texts
+    assert bytes(dump_columns(rows[:0])) == b""
+
+
+@pytest.mark.parametrize("odd_id", ["é\ud83d", "a\0b"])
+def test_names_of_a_batch_get_the_hashes_of_single_names(odd_id):
+    documents = [Document("", ""), Document(odd_id, "", "http://a.test"), Document("b", "")]
+    assert _hash_names(documents)[:, 0].tolist() == list(map(hash_name, documents))
+
+
+@pytest.mark.parametrize("num_words", [1, 2])
+def test_hashes_of_packed_texts_equal_those_of_hashlib(num_words):
+    rng = random.Random(0)
+    sizes = [*range(300), 1023, 1024, 1025, 16_384, 16_385, 50_000, 0]
+    rng.shuffle(sizes)
+    for texts in ([rng.randbytes(size) for size in sizes], [b"abc"], [b""], []):
+        expected = [hashlib.blake2b(text, digest_size=8 * num_words).digest() for text in texts]
+        assert hash_texts(pack_texts(texts), num_words).tobytes() == b"".join(expected)
+
+
+def test_plain_forms_of_a_batch_equal_those_of_regular_expressions():
+    """The padding moves each kind of change across the border between two windows of the kernel."""
+    rng = random.Random(0)
+    pieces = [" ", "\t", "\n", "\r", "\u00a0", "\u202f", "à", "\u302f", "\U0001002f", "\ud83d", "x"]
+    texts = ["a" * rng.randrange(245, 260) + "".join(rng.choices(pieces, k=5)) + "b" for _ in range(4000)]
+    texts += ["".join(rng.choices(pieces, k=size % 7)) for size in range(500)]
+    forms = encode_plain_forms([Document("", text) for text in texts])
+    for text, found in zip(texts, forms, strict=True):
+        expected = re.sub("\r\n?", "\n", re.sub("[\u00a0\u202f]", " ", text))
+        expected = re.sub("[ \t]+$", "", expected, flags=re.MULTILINE)
+        assert found == expected
 
 
 def test_document_metadata_counts_toward_the_batch_size_limit():

@@ -13,6 +13,7 @@ import orjson
 
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, ReadItem
+from tokenmill.data.packed_texts import list_lengths
 
 __all__: list[str] = []
 
@@ -79,7 +80,7 @@ def cut_columns(columns: DocumentColumns, max_documents: int) -> Iterator[Docume
 
     Each document counts with the mean size of the metadata, which is measured for all of them at once.
     """
-    sizes: Iterable[int] = map(len, columns.texts)
+    sizes: Iterable[int] = list_lengths(columns.texts)
     if columns.metadata:
         mean_bytes = _measure_metadata(columns.metadata) // len(columns)
         sizes = map(mean_bytes.__add__, sizes)

@@ -47,6 +47,12 @@ class Samples:
         """True while there are too few examples of kept documents."""
         return len(self.kept) < _MAX_KEPT
 
+    def needs_rejected(self, block: str, reason: str) -> bool:
+        """Return whether there is room for another example of a block's drop reason."""
+        return (
+            len(self.rejected) < _MAX_REJECTS and self.reasons.get(f"{block}: {reason}", 0) < _MAX_PER_REASON
+        )
+
     def keep_batch(self, batch: Batch) -> None:
         """Add kept documents to the examples, until there are enough."""
         if self.needs_kept:
@@ -60,9 +66,8 @@ class Samples:
 
     def reject(self, document: Document, block: str, reason: str) -> None:
         """Add a dropped document to the examples, unless the total or per-reason limit is reached."""
-        note = f"{block}: {reason}"
-        has_room = len(self.rejected) < _MAX_REJECTS and self.reasons.get(note, 0) < _MAX_PER_REASON
-        if has_room and self._may_show(document):
+        if self.needs_rejected(block, reason) and self._may_show(document):
+            note = f"{block}: {reason}"
             self.reasons[note] = self.reasons.get(note, 0) + 1
             self.rejected.append(excerpt(document, note))
 

@@ -26,6 +26,7 @@ from tokenmill.data.document import EXTENSION as DOCUMENTS_EXTENSION
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.custom import CustomBlock, block_of
+from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import (
     Account,
@@ -89,13 +90,12 @@ def run_blocks(
         kept = _KeptOutput(task, kept_writer, samples, rejected)
 
         if len(pipeline) == 1 and isinstance(pipeline[0], ColumnFilter) and kept_writer is not None:
-            bypass = ColumnBypass(pipeline[0], kept_writer, samples)
-            judged = bypass.split(read_lazily(pieces, reader, account, max_documents=max_documents))
-            unwritten: Iterator[Batch] = map(bypass.write, _chain_blocks(task, pipeline, judged, rejected))
+            account.parse_flat_lines = parse_flat_lines if kept_writer.takes_batches else None
+            bypass = ColumnBypass(pipeline[0], kept_writer, rejected_writer, samples)
+            batches = bypass.divert(read_lazily(pieces, reader, account, max_documents=max_documents))
         else:
             batches = read_batches(pieces, reader, account, max_documents=max_documents)
-            unwritten = _chain_blocks(task, pipeline, batches, rejected)
-        for batch in unwritten:
+        for batch in _chain_blocks(task, pipeline, batches, rejected):
             kept.write(batch)
         # This raises if too much of the input was broken, so it comes before the writers finish their files.
         report_reading(task, account)

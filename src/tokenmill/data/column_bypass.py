@@ -1,104 +1,127 @@
-"""Take the rows that a filter need not judge from the reader to the writer, without a ``Document`` for each.
+"""Filter and write rows as columns, without a ``Document`` for each.
 
-    reader ──> split ──> judged documents ──> filter ──> merge ──> writer
-                 └─────> the other rows, as columns ───────┘
+    reader ──> ColumnBypass ──> other batches, as documents ──> filter ──> writers
+                    └─────────> ``judge_columns`` ───────────────────────> writers
 
-Deduplication judges only the members of clusters. For the other rows of a table of short texts, building and
-counting the documents would cost more than writing them.
+For a table of short texts, building and counting the documents would cost more than writing them. The outputs
+and counters are the same on both paths.
 """
 
-import itertools
+import operator
+import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Protocol, runtime_checkable
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_report import Samples
+from tokenmill.data.column_lines import dump_columns
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, list_records
+from tokenmill.data.filters.base import Filter
+from tokenmill.data.packed_texts import pack_texts
 from tokenmill.data.text.prose import KINDS_KEY
 from tokenmill.data.writers import PortWriter
 
 __all__: list[str] = []
 
 
-@runtime_checkable
-class ColumnFilter(Protocol):
-    """A filter that can decide from the columns of a batch which rows it must judge."""
+class Verdict(NamedTuple):
+    """A filter's decision about one row of a batch."""
 
-    def mark_judged_rows(self, rows: DocumentColumns) -> list[bool]:
-        """Return a mask of the rows that need ``judge``. The other rows are kept unchanged."""
+    row: int
+    annotations: dict[str, Any]
+    """The values to add to the row's metadata."""
+    reason: str | None
+    """The reason for dropping the row, or None to keep it."""
 
-    def count_unjudged_rows(self, rows: DocumentColumns, is_judged: Sequence[bool]) -> None:
-        """Add the rows that did not need ``judge`` to the filter's counters."""
+
+class ColumnFilter(Filter):
+    """A filter that can also judge a batch of rows from its columns. It changes no text."""
+
+    annotated_keys: tuple[str, ...] = ()
+    """The metadata keys that the filter may add."""
+
+    def judge_columns(self, rows: DocumentColumns) -> list[Verdict]:
+        """Decide as ``judge`` would, and return the verdicts in order. Other rows are kept unchanged."""
+        raise NotImplementedError
 
 
 class ColumnBypass:
-    """Splits each batch before a job's only filter, and merges it again for the writer.
+    """Runs a job's only filter on the batches that the reader has kept as columns, and writes the results."""
 
-    The filter must yield exactly one batch for each batch that it gets.
-    """
-
-    def __init__(self, block: ColumnFilter, writer: PortWriter, samples: Samples) -> None:
+    def __init__(
+        self, block: ColumnFilter, kept: PortWriter, rejected: PortWriter | None, samples: Samples
+    ) -> None:
         self._block = block
-        self._writer = writer
+        self._kept = kept
+        self._rejected = rejected
         self._samples = samples
-        self._rows: DocumentColumns | None = None  # the batch that is in the filter, if it was split
-        self._is_judged: list[bool] = []
-        self._is_enabled = True
+        # A column with one of these names would have to be moved, unpacked or counted for each document.
+        self._special_keys = {"metadata", KINDS_KEY, "rejected_by", "reason", *block.annotated_keys}
 
-    def split(self, batches: Iterable[Sequence[Document]]) -> Iterator[Batch]:
-        """Yield the documents of each batch that the filter must see."""
+    def divert(self, batches: Iterable[Sequence[Document]]) -> Iterator[Batch]:
+        """Filter and write the batches that need no documents, and yield the others.
+
+        The caller must write each yielded batch before it takes the next, to keep the order of the input.
+        """
         for batch in batches:
-            if type(batch) is DocumentColumns and self._can_split(batch):
-                self._rows = batch
-                self._is_judged = self._block.mark_judged_rows(batch)
-                yield batch.select(self._is_judged).build_documents()
+            if type(batch) is DocumentColumns and self._can_divert(batch):
+                self._filter(batch)
             else:
-                self._rows = None
                 yield list(batch)
 
-    def _can_split(self, rows: DocumentColumns) -> bool:
-        """Return whether neither the report nor the writer needs a batch's rows as separate documents."""
-        if not self._is_enabled or self._samples.needs_kept:
+    def _can_divert(self, rows: DocumentColumns) -> bool:
+        """Return whether neither the report nor the writers need a batch's rows as separate documents."""
+        if self._samples.needs_kept or not self._kept.takes_batches:
+            return False
+        if self._rejected is not None and not self._rejected.takes_batches:
             return False
         has_joined_text = rows.row_layout is not None and bool(rows.row_layout.text_from)
-        return not has_joined_text and rows.metadata.keys().isdisjoint(("metadata", KINDS_KEY))
+        return not has_joined_text and self._special_keys.isdisjoint(rows.metadata)
 
-    def write(self, kept: Batch) -> Batch:
-        """Write the filter's kept documents with the other rows of their batch, if the writer can do that.
+    def _filter(self, rows: DocumentColumns) -> None:
+        """Judge a batch, write its kept and dropped rows, and count them."""
+        tally = self._block.tally
+        texts = pack_texts(rows.texts)
+        started = time.thread_time()
+        verdicts = self._block.judge_columns(rows)
+        tally.seconds += time.thread_time() - started
 
-        Returns the documents that the caller must still write, in the order of the input.
-        """
-        rows = self._rows
-        if rows is None:
-            return kept
-        kept_by_position = {document.position: document for document in kept}
-        is_written = self._writer.try_batch(self._merge(rows, kept_by_position))
-        # Count after writing: each string now has its UTF-8 cached, so its size costs no second encoding.
-        self._block.count_unjudged_rows(rows, self._is_judged)
-        if is_written:
-            return []
-        self._is_enabled = False  # the writer will probably refuse the next batches too
-        return [
-            kept_by_position.get(document.position, document)
-            for document, is_judged in zip(rows, self._is_judged, strict=True)
-            if not is_judged or document.position in kept_by_position
-        ]
+        # Rows without metadata share one empty dict, so a row's dict is replaced and never changed.
+        records = list_records(rows.metadata, len(rows)) if rows.metadata else [{}] * len(rows)
+        is_kept = [True] * len(rows)
+        for row, annotations, reason in verdicts:
+            if reason is None:
+                records[row] = records[row] | annotations
+            else:
+                records[row] = {
+                    **records[row],
+                    **annotations,
+                    "rejected_by": self._block.name,
+                    "reason": reason,
+                }
+                is_kept[row] = False
+        rows = replace(rows, texts=texts, metadata={"metadata": records})
+        kept = rows.select(is_kept)
+        dropped = rows.select(list(map(operator.not_, is_kept)))
+        self._kept.write_lines(dump_columns(kept))
+        if self._rejected is not None:
+            self._rejected.write_lines(dump_columns(dropped))
 
-    def _merge(self, rows: DocumentColumns, kept_by_position: dict[int, Document]) -> Iterator[Document]:
-        """Yield the kept documents and the rows that were not judged, in the order of the input.
+        tally.documents_in += len(rows)
+        tally.documents_out += len(kept)
+        tally.bytes_in += int(texts.sizes.sum())
+        tally.bytes_out += int(pack_texts(kept.texts).sizes.sum())
+        self._record_drops(dropped, [reason for _, _, reason in verdicts if reason is not None])
 
-        All these rows are yielded in one ``Document``, so each must be serialised before the next is taken.
-        """
-        shared = Document("", "", row_layout=rows.row_layout)
-        records = list_records(rows.metadata, len(rows)) if rows.metadata else itertools.repeat({})
-        cells = zip(self._is_judged, rows.positions, rows.ids, rows.texts, rows.urls, records, strict=False)
-        for is_judged, position, name, text, url, metadata in cells:
-            if not is_judged:
-                shared.id = name
-                shared.text = text
-                shared.url = url
-                shared.metadata = metadata
-                yield shared
-            elif position in kept_by_position:
-                yield kept_by_position[position]
+    def _record_drops(self, dropped: DocumentColumns, reasons: Sequence[str]) -> None:
+        """Count the dropped rows by reason, and offer them to the report while it lacks examples."""
+        block = self._block
+        counts = Counter(reasons)
+        for reason, count in counts.items():
+            block.tally.dropped[reason] = block.tally.dropped.get(reason, 0) + count
+        if any(self._samples.needs_rejected(block.name, reason) for reason in counts):
+            for document, reason in zip(dropped, reasons, strict=True):
+                self._samples.reject(document, block.name, reason)

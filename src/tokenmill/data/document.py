@@ -193,15 +193,15 @@ def dump_metadata(document: Document) -> bytes:
     """
     if document.row_layout is None:
         return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS)
-    return orjson.dumps(_add_layout(document.metadata, _build_layout_metadata(document.row_layout)))
+    return orjson.dumps(add_layout(document.metadata, build_layout_metadata(document.row_layout)))
 
 
-def _build_layout_metadata(layout: RowLayout) -> dict[str, Any]:
+def build_layout_metadata(layout: RowLayout) -> dict[str, Any]:
     """Return the metadata of a row that has nothing but its layout, with the layout already as JSON."""
     return {LAYOUT_KEY: orjson.Fragment(orjson.dumps(dump_layout(layout)))}
 
 
-def _add_layout(metadata: dict[str, Any], layout_metadata: dict[str, Any]) -> dict[str, Any]:
+def add_layout(metadata: dict[str, Any], layout_metadata: dict[str, Any]) -> dict[str, Any]:
     """Return the metadata plus the serialised row layout, with the top-level keys sorted."""
     return {**_sort_keys(tuple(metadata)), **metadata, **layout_metadata}
 
@@ -252,10 +252,10 @@ def _append_lines(buffer: bytearray, documents: Iterable[Document]) -> None:
         try:
             if document.row_layout is not layout:
                 layout = document.row_layout
-                layout_metadata = _build_layout_metadata(layout) if layout else {}
+                layout_metadata = build_layout_metadata(layout) if layout else {}
                 option = orjson.OPT_APPEND_NEWLINE if layout else _SORTED_LINE
             if layout_metadata:
-                metadata = _add_layout(metadata, layout_metadata) if metadata else layout_metadata
+                metadata = add_layout(metadata, layout_metadata) if metadata else layout_metadata
             value = {"id": document.id, "metadata": metadata, "text": text, "url": document.url}
             buffer += orjson.dumps(value, option=option)
         except TypeError as error:
@@ -298,13 +298,23 @@ class DocumentWriter:
             del pending[start:]
             raise
         num_bytes = len(pending) - start
+        self._compress_full_frames()
+        return num_bytes
+
+    def write_lines(self, lines: memoryview) -> int:
+        """Add documents that are serialised already, and return the size of their lines in bytes."""
+        self._pending += lines
+        self._compress_full_frames()
+        return len(lines)
+
+    def _compress_full_frames(self) -> None:
+        pending = self._pending
         while len(pending) > FRAME_BYTES:
             # A frame takes all the lines that fit, or else one line that is longer than a frame.
             last_newline = pending.rfind(b"\n", 0, FRAME_BYTES)
             if last_newline < 0:
                 last_newline = pending.index(b"\n")
             self._compress(last_newline + 1)
-        return num_bytes
 
     def write_frame(self, stored: bytes, raw_bytes: int) -> None:
         """Add a frame that is compressed already."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, overload
 
 from tokenmill.data.document import Document
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import RowLayout
 
 __all__: list[str] = []
@@ -60,9 +61,10 @@ class DocumentColumns(Sequence[Document]):
 
     def select(self, mask: Sequence[bool]) -> "DocumentColumns":
         """Return the rows for which ``mask`` is True."""
+        texts = self.texts
         return DocumentColumns(
             ids=list(itertools.compress(self.ids, mask)),
-            texts=list(itertools.compress(self.texts, mask)),
+            texts=texts.select(mask) if type(texts) is PackedTexts else list(itertools.compress(texts, mask)),
             urls=list(itertools.compress(self.urls, mask)),
             metadata={name: list(itertools.compress(column, mask)) for name, column in self.metadata.items()},
             positions=list(itertools.compress(self.positions, mask)),

@@ -155,20 +155,32 @@ class PortWriter:
         self._bytes += self._sink.write(self._update_cells(document))
         return True
 
+    @property
+    def takes_batches(self) -> bool:
+        """True if the writer need not see each document, as it must to open a file or apply removal rules."""
+        if self._removals or self._config.max_file_bytes or not self._has_file:
+            return False
+        return type(self._sink) is DocumentWriter
+
     def try_batch(self, batch: Iterable[Document]) -> bool:
         """Try to write a whole batch at once, and return whether that was possible.
 
         After False, nothing was written, and the caller must call ``write`` for each document.
         """
-        if self._removals or self._config.max_file_bytes or not self._has_file:
+        if not self.takes_batches:
             return False
-        if type(self._sink) is not DocumentWriter:
-            return False
+        assert type(self._sink) is DocumentWriter
         try:
             self._bytes += self._sink.write_batch(map(self._update_cells, batch))
         except FormatError:
             return False
         return True
+
+    def write_lines(self, lines: memoryview) -> None:
+        """Write documents that are serialised already. This needs ``takes_batches``."""
+        assert self.takes_batches
+        assert type(self._sink) is DocumentWriter
+        self._bytes += self._sink.write_lines(lines)
 
     def _update_cells(self, document: Document) -> Document:
         """Return the document with any change of its text written back into its table row's columns."""

@@ -28,6 +28,7 @@ from tokenmill.data.dedup.minhash import (
 from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.document import Document
+from tokenmill.data.packed_texts import pack_texts
 from tokenmill.data.readers import read_documents
 from tokenmill.data.words import Lexicon
 from tokenmill.data.words.hashes import codes_of, hash_codes
@@ -211,7 +212,7 @@ def hash_bands(text: str, config: SignaturesConfig) -> list[int]:
     hasher = MinHasher(config)
     rows = np.zeros((2, hasher.num_bands), np.uint64)
     assert hasher.hash(Document("", text), (0, 0), rows[0])
-    assert hasher.hash_batch([Document("", text)], [text.encode()], rows[1:]).all()
+    assert hasher.hash_batch([Document("", text)], pack_texts([text]), rows[1:]).all()
     assert rows[0].tolist() == rows[1].tolist()
     return list(rows[0].tolist())
 

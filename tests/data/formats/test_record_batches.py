@@ -31,7 +31,7 @@ def test_long_parquet_texts_are_normalized_and_written_without_utf8_decoding(tmp
     piece = find_whole_piece(str(tmp_path / "a.parquet"))
     found = list(read_documents([piece], None, Account(returns_table=lambda: True)))
     assert [json.loads(to_line(document))["text"] for document in found] == texts
-    assert encode_plain_forms(found) == [texts[0].encode(), b"a b c\n" * 300, texts[2].encode(), b""]
+    assert list(encode_plain_forms(found)) == [texts[0], "a b c\n" * 300, texts[2], ""]
     assert found[0].is_encoded
 
 

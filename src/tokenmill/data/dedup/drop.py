@@ -7,10 +7,10 @@ the input.
 
 import bisect
 import itertools
-import operator
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
+from tokenmill.data.column_bypass import ColumnFilter, Verdict
 from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
@@ -25,7 +26,7 @@ from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES, Marks
 from tokenmill.data.dedup.tables import rows_of_files
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
-from tokenmill.data.filters.base import Filter
+from tokenmill.data.packed_texts import list_lengths
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
@@ -70,13 +71,15 @@ def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     block.show(task.report)
 
 
-class DropDuplicates(Filter, takes_batches=True):
+class DropDuplicates(ColumnFilter, takes_batches=True):
     """Keeps one document per cluster, and none if the cluster matches the index of earlier documents.
 
     Args:
         rows: [members, 3], sorted by key. Each row has a document's key, its cluster, and the cluster's size
             combined with flags.
     """
+
+    annotated_keys = ("cluster_id", "cluster_size")
 
     def __init__(self, rows: Rows) -> None:
         super().__init__("dedup")
@@ -91,36 +94,34 @@ class DropDuplicates(Filter, takes_batches=True):
 
     def choose_judged(self, batch: Batch) -> Batch:
         """Return the documents of a batch that are in a cluster. The remaining documents are only counted."""
-        is_member = self._mark_members(batch)
+        is_member, _ = self._find_members(list_keys(batch))
         self._count(itertools.compress(batch, (~is_member).tolist()))
         return list(itertools.compress(batch, is_member.tolist()))
 
-    def mark_judged_rows(self, rows: DocumentColumns) -> list[bool]:
-        """Return a mask of the rows that are in a cluster."""
-        is_member: list[bool] = self._mark_members(rows).tolist()
-        return is_member
-
-    def count_unjudged_rows(self, rows: DocumentColumns, is_judged: Sequence[bool]) -> None:
-        """Count the rows that are in no cluster as read and kept."""
-        is_unique = list(map(operator.not_, is_judged))
-        texts = list(itertools.compress(rows.texts, is_unique))
-        num_bytes = sum([len(text.encode("utf-8", "surrogatepass")) for text in texts])
-        self.tally.documents_in += len(texts)
-        self.tally.documents_out += len(texts)
-        self.tally.bytes_in += num_bytes
-        self.tally.bytes_out += num_bytes
-        for url, count in Counter(itertools.compress(rows.urls, is_unique)).items():
+    def judge_columns(self, rows: DocumentColumns) -> list[Verdict]:
+        """Count all rows, and return a verdict for each member of a cluster."""
+        for url, count in Counter(rows.urls).items():
             self._read_by_domain[domain_of(url)] += count
-        if texts and rows.row_layout is not None and rows.row_layout.is_whole:
-            self.tally.event("rows", len(texts))
-            if not all(texts):
-                self.tally.event("rows_without_text", texts.count(""))
+        if rows.row_layout is not None and rows.row_layout.is_whole:
+            self.tally.event("rows", len(rows))
+            if num_empty := list_lengths(rows.texts).count(0):
+                self.tally.event("rows_without_text", num_empty)
+        is_member, members = self._find_members(list_keys(rows))
+        verdicts = []
+        for row, cluster, size_and_flags in zip(
+            np.flatnonzero(is_member).tolist(), members[:, 1].tolist(), members[:, 2].tolist(), strict=True
+        ):
+            annotations, reason = self._judge_member(cluster, size_and_flags, rows.urls[row])
+            if self._needs_excerpt(cluster, reason):
+                self._remember(cluster, reason, Document(rows.ids[row], rows.texts[row], rows.urls[row]))
+            verdicts.append(Verdict(row, annotations, reason))
+        return verdicts
 
-    def _mark_members(self, documents: Sequence[Document]) -> Marks:
-        """Return a mask of the documents that are in a cluster."""
-        keys = list_keys(documents)
-        is_member: Marks = self._keys.searchsorted(keys, "left") < self._keys.searchsorted(keys, "right")
-        return is_member
+    def _find_members(self, keys: Rows) -> tuple[Marks, Rows]:
+        """Return a mask of the keys that are in a cluster, and their rows of the clusters' table."""
+        ends = self._keys.searchsorted(keys, "right")
+        is_member = self._keys.searchsorted(keys, "left") < ends
+        return is_member, self._rows[ends[is_member] - 1]
 
     def _count(self, documents: Iterable[Document]) -> None:
         """Count documents by domain, and count those that are unchanged rows of the user's table."""
@@ -142,22 +143,32 @@ class DropDuplicates(Filter, takes_batches=True):
         if row < 0 or keys[row] != document.key:
             return None
         _, cluster, size_and_flags = self._rows[row].tolist()
+        annotations, reason = self._judge_member(cluster, size_and_flags, document.url)
+        document.annotate(annotations)
+        if self._needs_excerpt(cluster, reason):
+            self._remember(cluster, reason, document)
+        return reason
+
+    def _judge_member(self, cluster: int, size_and_flags: int, url: str) -> tuple[dict[str, Any], str | None]:
+        """Count a cluster's member, and return its annotations and its drop reason, if any."""
         size = size_and_flags & SIZE
-        document.annotate({"cluster_id": f"{cluster:016x}", "cluster_size": size})
+        annotations = {"cluster_id": f"{cluster:016x}", "cluster_size": size}
         if size_and_flags & SURVIVES:
             self._sizes[size] = self._sizes.get(size, 0) + 1
-            self._remember(cluster, document, self._kept)
-            return None
-        self._dropped_by_domain[domain_of(document.url)] += 1
-        if size_and_flags & EARLIER:
-            return "duplicate_of_earlier"
-        self._remember(cluster, document, self._waiting)
-        return "duplicate"
+            return annotations, None
+        self._dropped_by_domain[domain_of(url) if url else _NO_DOMAIN] += 1
+        return annotations, "duplicate_of_earlier" if size_and_flags & EARLIER else "duplicate"
 
-    def _remember(self, cluster: int, document: Document, texts: dict[int, str]) -> None:
+    def _needs_excerpt(self, cluster: int, reason: str | None) -> bool:
+        """Return whether a member with this drop reason could become part of another example pair."""
+        if len(self._pairs) == _MAX_PAIRS_SHOWN or reason == "duplicate_of_earlier":
+            return False
+        texts = self._waiting if reason else self._kept
+        return cluster not in texts and len(texts) < _MAX_REMEMBERED
+
+    def _remember(self, cluster: int, reason: str | None, document: Document) -> None:
         """Save a document's excerpt, to show a kept and a dropped member of its cluster side by side."""
-        if len(self._pairs) == _MAX_PAIRS_SHOWN or cluster in texts or len(texts) >= _MAX_REMEMBERED:
-            return
+        texts = self._waiting if reason else self._kept
         item = excerpt(document, "")
         texts[cluster] = f"{item['title']}\n{item['text']}"
         if cluster in self._kept and cluster in self._waiting:

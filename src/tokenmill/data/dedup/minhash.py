@@ -41,6 +41,7 @@ from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_files.headers import strip_licence_header
 from tokenmill.data.words import lexicon_of
@@ -233,19 +234,15 @@ class MinHasher:
             return words
         return compared_words(document, numbers=True)
 
-    def hash_batch(
-        self, documents: Sequence[Document], texts: Sequence[bytes], out: Rows
-    ) -> NDArray[np.bool_]:
+    def hash_batch(self, documents: Sequence[Document], texts: PackedTexts, out: Rows) -> NDArray[np.bool_]:
         """Hash all documents of ordinary prose in one kernel call, and return a mask of those documents.
 
-        ``texts`` has the documents' texts in UTF-8, and ``out`` is their part of the output table.
+        ``texts`` has the documents' texts, without gaps. ``out`` is their part of the output table.
         """
         if self._config.skip_licence_headers:  # only `hash` strips the headers
             return np.zeros(len(documents), np.bool_)
-        data = np.frombuffer(b"".join(texts), np.uint8)
-        ends = np.cumsum(list(map(len, texts)), dtype=np.int64)
         n = self._config.ngram_words
-        is_hashed = _hash_prose(data, ends, folding_table(), BLANKS, n, self._functions, out)
+        is_hashed = _hash_prose(texts.data, texts.ends, folding_table(), BLANKS, n, self._functions, out)
         if type(documents) is DocumentColumns and documents.metadata.keys().isdisjoint(_LANGUAGE_COLUMNS):
             return is_hashed
         for index, document in enumerate(documents):

@@ -19,9 +19,11 @@ from typing import Any
 import numpy as np
 
 from tokenmill.config.values import added
+from tokenmill.data.dedup.blake2 import hash_texts
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.document import Document, first_key
 from tokenmill.data.document_columns import DocumentColumns, list_field
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.words.hashes import Bytes
 
@@ -103,37 +105,39 @@ def content_hash(data: Bytes) -> tuple[int, int]:
     return _PAIR.unpack(blake2b(data.data, digest_size=16).digest())
 
 
-def hash_contents(texts: Sequence[bytes]) -> Rows:
+def hash_contents(texts: PackedTexts) -> Rows:
     """Return the ``content_hash`` of each text, as an array of shape [texts, 2]."""
-    return _hash_all(texts, 2)
-
-
-def _hash_all(texts: Sequence[bytes], num_words: int) -> Rows:
-    """Hash each text with BLAKE2b into ``num_words`` 64-bit words."""
-    template = blake2b(digest_size=8 * num_words)  # a copy spares parsing the arguments for each text
-    digests = []
-    for text in texts:
-        state = template.copy()
-        state.update(text)
-        digests.append(state.digest())
-    return np.frombuffer(b"".join(digests), "<u8").reshape(-1, num_words)
+    return hash_texts(texts, 2)
 
 
 def _hash_names(documents: Sequence[Document]) -> Rows:
     """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
-    names = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
-    return _hash_all([f"{name}\0{url}".encode("utf-8", "surrogatepass") for name, url in names], 1)
+    if len(documents) == 1:  # a job that adds its documents one by one gains nothing from the kernel
+        return np.array([[hash_name(documents[0])]], np.uint64)
+    ids = list_field(documents, "id")
+    urls = list_field(documents, "url")
+    # End each id and URL with NUL. Unless one of them contains NUL itself, every second NUL ends a name.
+    parts = [""] * (2 * len(ids) + 1)
+    parts[:-1:2] = ids
+    parts[1::2] = urls
+    data = np.frombuffer("\0".join(map(str, parts)).encode("utf-8", "surrogatepass"), np.uint8)
+    nuls = np.flatnonzero(data == 0)
+    if len(nuls) != 2 * len(ids):
+        return np.array([hash_name(document) for document in documents], np.uint64).reshape(-1, 1)
+    ends = nuls[1::2]
+    return hash_texts(PackedTexts(data, ends, np.append(0, ends + 1)[:-1]), 1)
 
 
 def hash_name(document: Document) -> int:
     """Return a 64-bit hash of a document's id and URL."""
-    return int(_hash_names([document])[0, 0])
+    name = f"{document.id}\0{document.url}".encode("utf-8", "surrogatepass")
+    return int.from_bytes(blake2b(name, digest_size=8).digest(), "little")
 
 
 def list_keys(documents: Sequence[Document]) -> Rows:
     """Return the ``key`` of all documents, without building those that are kept as columns."""
     if type(documents) is DocumentColumns:
-        positions = np.array(documents.positions, np.uint64)
+        positions = np.fromiter(documents.positions, np.uint64, len(documents))
         assert (positions < first_key(1)).all()
         return positions | np.uint64(first_key(documents.file_index))
     return np.frombuffer(array("Q", [document.key for document in documents]), np.uint64)

@@ -16,6 +16,7 @@ from tokenmill.data.dedup.order import PriorityConfig, SortKeys, hash_contents, 
 from tokenmill.data.dedup.signatures import Band, Rows, Signatures
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
+from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.row_text import RowText
@@ -85,6 +86,8 @@ def sign_pieces(
     """
     account = account_of(task)
     keep_rows(task, account, selecting=reader)
+    if hasattr(hasher, "hash_batch"):  # other hashers need the documents
+        account.parse_flat_lines = parse_flat_lines
     table = HashTable(hasher.num_bands * (2 if hasher.has_checks else 1))
     sort_keys = SortKeys(priority)
     ends: list[int] = []

@@ -144,6 +144,10 @@ class Account:
     """Whether folders named ``column=value`` give columns to the rows of their files."""
     has_text_cells: Callable[[], bool] = field(default=lambda: True, kw_only=True)
     """False in a job that an earlier release started. Rows are then handled by ``earlier_rows``."""
+    parse_flat_lines: Callable[[list[bytes], str], Sequence[object] | None] | None = field(
+        default=None, kw_only=True
+    )
+    """The function ``flat_lines.parse_flat_lines``, in a job that can use its texts without decoding them."""
     keeps_rows: Callable[[], bool] = lambda: False
     """Whether the documents will be written out.
 

@@ -28,6 +28,7 @@ from tokenmill.data.formats.record_batches import (
     is_uniform,
 )
 from tokenmill.data.formats.text_cells import CellFinder, join_cells
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.errors import InputError
 
 __all__ = ["Record", "read_jsonl", "records_of"]
@@ -85,7 +86,8 @@ def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[ReadIt
     if source.returns_table and (not columns or any(map(_may_have_huge_number, columns.values()))):
         _count_huge_numbers(batch, source)
     if is_uniform(columns, source):
-        batch.values.clear()  # freeing the records is cheaper while they are in the processor's cache
+        if isinstance(batch.values, list):
+            batch.values.clear()  # freeing the records is cheaper while they are in the processor's cache
         return count_uniform(build_uniform(columns, batch.positions, source), source)
     return filter(None, map(source.document, batch.values, batch.positions, itertools.repeat("text byte")))
 
@@ -150,6 +152,8 @@ def _has_text_at(record: dict[str, Any], key: str) -> bool:
 
 def _may_have_huge_number(column: Sequence[Any]) -> bool:
     """Return whether a column needs ``_count_huge_numbers``, which is slow."""
+    if type(column) is PackedTexts:
+        return False
     kinds = set(map(type, column))
     if kinds <= {int, float}:
         return bool(max(map(abs, column)) >= 1 << 63)
@@ -196,7 +200,12 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
 
     A batch ends before a broken line, so that faults are counted in order.
     """
+    parse_flat_lines = source.account.parse_flat_lines
     for positions, lines in batches:
+        records = parse_flat_lines(lines, source.config.text_key) if parse_flat_lines else None
+        if records is not None:
+            yield RecordBatch(positions, records)
+            continue
         unread = iter(lines)
         start = 0
         while start < len(lines):

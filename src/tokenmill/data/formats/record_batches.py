@@ -17,11 +17,12 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import Columns, DocumentColumns, ReadItem
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.text_cells import is_conversation
+from tokenmill.data.packed_texts import PackedTexts, list_lengths
 from tokenmill.data.row_layout import LAYOUT_KEY
 
 __all__: list[str] = []
 
-_MIN_RECORDS = 8
+MIN_RECORDS = 8
 """Minimum batch size for the fast path. Fewer records are built faster than they are checked."""
 _MIN_COLUMN_ROWS = 64
 """Fewer documents are yielded one by one, so that they share a batch with their neighbours."""
@@ -31,7 +32,23 @@ class RecordBatch(NamedTuple):
     """Consecutive values of a JSON file, and the offsets at which they begin."""
 
     positions: Sequence[int]
-    values: list[Any]
+    values: Sequence[Any]
+
+
+class FlatRecords(Sequence[Any]):
+    """Valid JSON lines that are available as ``columns``. A record is parsed anew on each access."""
+
+    def __init__(self, lines: Sequence[bytes], columns: Columns) -> None:
+        self._lines = lines
+        self.columns = columns
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return list(map(orjson.loads, self._lines[index]))
+        return orjson.loads(self._lines[index])
 
 
 def find_columns(values: Sequence[Any]) -> Columns:
@@ -39,7 +56,9 @@ def find_columns(values: Sequence[Any]) -> Columns:
 
     Returns an empty mapping otherwise, and for a very small batch.
     """
-    if len(values) < _MIN_RECORDS or not has_only(dict, values):
+    if type(values) is FlatRecords:
+        return values.columns
+    if len(values) < MIN_RECORDS or not has_only(dict, values):
         return {}
     # An object has each key only once, so the repeated keys cannot be divided among the objects otherwise.
     if list(itertools.chain.from_iterable(values)) != list(values[0]) * len(values):
@@ -49,6 +68,8 @@ def find_columns(values: Sequence[Any]) -> Columns:
 
 def has_only(kind: type, values: Iterable[Any]) -> bool:
     """Return whether ``values`` is not empty and all values have exactly the type ``kind``."""
+    if type(values) is PackedTexts:
+        return kind is str and len(values) > 0
     return set(map(type, values)) == {kind}
 
 
@@ -79,7 +100,7 @@ def _has_plain_ids(ids: Sequence[Any]) -> bool:
 def _has_plain_texts(texts: Sequence[Any], source: ReadContext) -> bool:
     """Return whether the cells of the text column can be used as texts unchanged."""
     # A character has at most 4 bytes in UTF-8, so texts that pass this test cannot be too long.
-    if not has_only(str, texts) or 4 * max(map(len, texts)) > source.config.max_line_bytes:
+    if not has_only(str, texts) or 4 * max(list_lengths(texts)) > source.config.max_line_bytes:
         return False
     if not source.may_have_conversations:
         return True

@@ -18,7 +18,9 @@ import numpy.typing as npt
 
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
-from tokenmill.native import compiled, compiled_lean
+from tokenmill.data.packed_texts import Offsets, PackedTexts, pack_texts
+from tokenmill.native import compiled, compiled_inline, compiled_lean
+from tokenmill.native.arrays import copy_into
 
 __all__ = [
     "NO_BREAK_SPACES",
@@ -33,6 +35,8 @@ __all__ = [
 
 Bytes = npt.NDArray[np.uint8]  # not imported from ``words``, which imports this module
 NO_BREAK_SPACES = "\u00a0\u202f"
+_WINDOW_BYTES = 257
+"""Texts are checked in parts of this size, and most parts are just copied. It gives 256 pairs of bytes."""
 _LINE_END = re.compile("\r\n?|\n")
 
 
@@ -80,51 +84,83 @@ def plain_of(document: Document) -> Plain:
     return cached
 
 
-def encode_plain_forms(documents: Sequence[Document]) -> list[bytes]:
-    """Return each document's text with normalised whitespace, as UTF-8.
-
-    One kernel call checks the whole batch, so the many documents that are already plain cost little.
-    """
-    contents: Sequence[str | bytes]
+def encode_plain_forms(documents: Sequence[Document]) -> PackedTexts:
+    """Return each document's text with normalised whitespace, as UTF-8."""
     if type(documents) is DocumentColumns:
-        contents = documents.texts
+        texts = pack_texts(documents.texts)
     else:
-        contents = [document.content for document in documents]
-    encoded = [
-        text if isinstance(text, bytes) else text.encode("utf-8", "surrogatepass") for text in contents
-    ]
-    ends = np.cumsum(list(map(len, encoded)), dtype=np.int64)
-    is_changing = np.empty(len(encoded), np.bool_)
-    _mark_changing(np.frombuffer(b"".join(encoded), np.uint8), ends, is_changing)
-    for index in np.flatnonzero(is_changing).tolist():
-        content = contents[index]
-        text = content if isinstance(content, str) else documents[index].text
-        if any(map(text.__contains__, NO_BREAK_SPACES)):
-            encoded[index] = Plain(text).data.tobytes()
-        else:  # only the line ends change, so the text need not be encoded again
-            encoded[index] = make_plain(np.frombuffer(encoded[index], np.uint8)).tobytes()
-    return encoded
+        texts = pack_texts([document.content for document in documents])
+    output = np.empty(texts.sizes.sum(), np.uint8)
+    ends = texts.ends.copy()
+    size = _write_plain_forms(texts.data, texts.starts, ends, output)
+    return PackedTexts(output[:size], ends)
 
 
 @compiled_lean
-def _mark_changing(data: Bytes, ends: npt.NDArray[np.int64], is_changing: npt.NDArray[np.bool_]) -> None:
-    """Set ``is_changing`` for each text in ``data`` that may differ from its plain form."""
-    start = 0
+def _write_plain_forms(data: Bytes, starts: Offsets, ends: Offsets, output: Bytes) -> int:
+    """Write the plain forms of packed texts, move ``ends`` to their ends, and return their total size."""
+    size = 0
     for index in range(len(ends)):
-        text = data[start : ends[index]]
-        is_changing[index] = may_change(text) or _may_have_no_break_space(text)
-        start = ends[index]
+        size += _write_plain_form(data[starts[index] : ends[index]], output[size:])
+        ends[index] = size
+    return size
 
 
 @compiled_lean
-def _may_have_no_break_space(data: Bytes) -> bool:
-    """Return whether UTF-8 bytes contain the last two bytes of one of ``NO_BREAK_SPACES``."""
+def _write_plain_form(data: Bytes, output: Bytes) -> int:
+    """Write the plain form of UTF-8 bytes, and return its size."""
+    size = 0
+    previous = np.uint8(0)
+    for start in range(0, len(data), _WINDOW_BYTES):
+        window = data[start : start + _WINDOW_BYTES]
+        if _has_change(window, previous):
+            size = _append_changed(window, previous, output, size)
+        else:
+            copy_into(output[size:], window)
+            size += len(window)
+        previous = window[-1]
+    return _end_of_line(output, size)
+
+
+@compiled_inline
+def _has_change(data: Bytes, previous: np.uint8) -> bool:
+    """Return whether bytes that follow the byte ``previous`` may differ from their plain form."""
     before = data[:-1]
     here = data[1:]
-    found = False
+    found = _is_change(previous, data[0])
     for pos in range(len(here)):  # without branches, so that it is vectorised
-        found |= ((before[pos] == 0xC2) & (here[pos] == 0xA0)) | ((before[pos] == 0x80) & (here[pos] == 0xAF))
+        found |= _is_change(before[pos], here[pos])
     return found
+
+
+@compiled_inline
+def _is_change(previous: np.uint8, byte: np.uint8) -> bool:
+    """Return whether a byte is a CR, the end of a no-break space, or an LF after these or a blank."""
+    follows_blank = (previous == 0x20) | (previous == 0x09) | (previous == 0xA0) | (previous == 0xAF)
+    is_changed_line_end = (byte == 0x0D) | ((byte == 0x0A) & (follows_blank | (previous == 0x0D)))
+    is_no_break_space = ((previous == 0xC2) & (byte == 0xA0)) | ((previous == 0x80) & (byte == 0xAF))
+    return bool(is_changed_line_end | is_no_break_space)
+
+
+@compiled_inline
+def _append_changed(data: Bytes, previous: np.uint8, output: Bytes, size: int) -> int:
+    """Append bytes that follow the byte ``previous`` to a plain form, and return its new size."""
+    for byte in data:
+        output[np.uint64(size)] = byte
+        size += 1
+        if byte == 0x0A and previous == 0x0D:  # the CR has already ended this line
+            size -= 1
+        elif byte in (0x0A, 0x0D):  # LF and CR
+            size = _end_of_line(output, size - 1) + 1
+            output[size - 1] = 0x0A
+        elif byte == 0xA0 and previous == 0xC2:  # U+00A0
+            size -= 1
+            output[size - 1] = 0x20
+        elif byte == 0xAF and previous == 0x80 and output[size - 3] == 0xE2:  # U+202F
+            size -= 2
+            output[size - 1] = 0x20
+        previous = byte
+    return size
 
 
 def plain(text: str) -> str:
@@ -217,19 +253,9 @@ def may_change(data: Bytes) -> bool:
 
 @compiled
 def make_plain(data: Bytes) -> Bytes:
-    """Return a copy of UTF-8 bytes with LF line ends and without trailing blanks."""
+    """Return the plain form of UTF-8 bytes as a new array."""
     output = np.empty(len(data), np.uint8)
-    size = 0
-    for pos in range(len(data)):
-        byte = data[pos]
-        if byte in (0x0A, 0x0D):  # LF and CR
-            if byte == 0x0A and pos and data[pos - 1] == 0x0D:  # the CR has already ended this line
-                continue
-            size = _end_of_line(output, size)
-            byte = np.uint8(0x0A)
-        output[size] = byte
-        size += 1
-    return output[: _end_of_line(output, size)].copy()
+    return output[: _write_plain_form(data, output)].copy()
 
 
 @compiled_lean

@@ -1,0 +1,123 @@
+"""Serialise documents that are kept as columns, with the same lines as ``document.to_line``.
+
+orjson serialises each column in a single call. A kernel escapes the texts, without decoding them, and joins
+the lines.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import orjson
+
+from tokenmill.data.document import add_layout, build_layout_metadata
+from tokenmill.data.document_columns import DocumentColumns
+from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
+from tokenmill.native import compiled_inline, compiled_lean
+from tokenmill.native.arrays import copy_into
+
+__all__: list[str] = []
+
+_LINE_END = orjson.Fragment(b"\n")
+_BEFORE_ID = np.frombuffer(b'{"id":', np.uint8)
+_BEFORE_METADATA = np.frombuffer(b',"metadata":', np.uint8)
+_BEFORE_TEXT = np.frombuffer(b',"text":"', np.uint8)
+_BEFORE_URL = np.frombuffer(b'","url":', np.uint8)
+_AFTER_URL = np.frombuffer(b"}\n", np.uint8)
+_FIXED_BYTES = sum(map(len, (_BEFORE_ID, _BEFORE_METADATA, _BEFORE_TEXT, _BEFORE_URL, _AFTER_URL)))
+_ESCAPE_TEXTS = [orjson.dumps(chr(code))[1:-1] for code in range(0x80)]
+_MAX_ESCAPE_BYTES = 6
+_ESCAPES = np.array([list(text.ljust(_MAX_ESCAPE_BYTES)) for text in _ESCAPE_TEXTS], np.uint8)
+"""Each ASCII character as orjson writes it in a string. ``_ESCAPE_SIZES`` has the numbers of bytes."""
+_ESCAPE_SIZES = np.array([len(text) for text in _ESCAPE_TEXTS], np.int64)
+
+
+def dump_columns(rows: DocumentColumns) -> memoryview:
+    """Return the JSON lines of rows that have the single metadata column ``metadata``.
+
+    The reader must have checked that JSON can hold the rows.
+    """
+    records = rows.metadata["metadata"]
+    option = orjson.OPT_SORT_KEYS
+    if rows.row_layout is not None:
+        layout_metadata = build_layout_metadata(rows.row_layout)
+        only_layout = orjson.Fragment(orjson.dumps(layout_metadata))
+        records = [add_layout(record, layout_metadata) if record else only_layout for record in records]
+        option = 0
+    values = np.frombuffer(_dump_in_lines(rows.ids, records, rows.urls, option), np.uint8)
+    value_ends = np.flatnonzero(values == 0x0A)
+    texts = pack_texts(rows.texts)
+    text_bytes = _measure_escaped(texts.data, texts.starts, texts.ends)
+    output = np.empty(len(values) + _FIXED_BYTES * len(rows) + text_bytes, np.uint8)
+    return output[: _join_lines(values, value_ends, texts.data, texts.starts, texts.ends, output)].data
+
+
+def _dump_in_lines(ids: Sequence[str], records: Sequence[object], urls: Sequence[str], option: int) -> bytes:
+    """Serialise the id, metadata and URL of each row as an array with the lines "[A,", ",B," and so on.
+
+    JSON escapes all line ends within a value, so the line ends mark the ends of the values.
+    """
+    items: list[object] = [_LINE_END] * (6 * len(ids))
+    items[0::6] = ids
+    items[2::6] = records
+    items[4::6] = urls
+    return orjson.dumps(items, option=option)
+
+
+@compiled_lean
+def _measure_escaped(data: Bytes, starts: Offsets, ends: Offsets) -> int:
+    """Return an upper bound for the size of the texts after escaping."""
+    size = 0
+    for row in range(len(ends)):
+        text = data[starts[row] : ends[row]]
+        for index in range(len(text)):  # without branches, so that it is vectorised
+            size += 1 + (_MAX_ESCAPE_BYTES - 1) * _needs_escape(text[index])
+    return size
+
+
+@compiled_lean
+def _join_lines(
+    values: Bytes, value_ends: Offsets, data: Bytes, starts: Offsets, ends: Offsets, output: Bytes
+) -> int:
+    """Write a line for each text and its three values of ``_dump_in_lines``, and return the total size."""
+    size = 0
+    for row in range(len(ends)):
+        size = _append(_BEFORE_ID, output, size)
+        size = _append_value(values, value_ends, 3 * row, output, size)
+        size = _append(_BEFORE_METADATA, output, size)
+        size = _append_value(values, value_ends, 3 * row + 1, output, size)
+        size = _append(_BEFORE_TEXT, output, size)
+        size = _append_escaped(data[starts[row] : ends[row]], output, size)
+        size = _append(_BEFORE_URL, output, size)
+        size = _append_value(values, value_ends, 3 * row + 2, output, size)
+        size = _append(_AFTER_URL, output, size)
+    return size
+
+
+@compiled_inline
+def _append_value(values: Bytes, value_ends: Offsets, index: int, output: Bytes, size: int) -> int:
+    """Append a line of ``_dump_in_lines`` without its first and its last character."""
+    line_start = value_ends[index - 1] + 1 if index else 0
+    return _append(values[line_start + 1 : value_ends[index] - 1], output, size)
+
+
+@compiled_inline
+def _append(data: Bytes, output: Bytes, size: int) -> int:
+    copy_into(output[size:], data)
+    return size + len(data)
+
+
+@compiled_inline
+def _needs_escape(byte: np.uint8) -> bool:
+    return bool((byte < 0x20) | (byte == 0x22) | (byte == 0x5C))  # control characters, quote and backslash
+
+
+@compiled_lean
+def _append_escaped(text: Bytes, output: Bytes, size: int) -> int:
+    for index in range(len(text)):
+        byte = text[index]
+        if _needs_escape(byte):
+            size = _append(_ESCAPES[byte, : _ESCAPE_SIZES[byte]], output, size)
+        else:
+            output[np.uint64(size)] = byte
+            size += 1
+    return size
