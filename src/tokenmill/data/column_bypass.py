@@ -27,7 +27,7 @@ from tokenmill.data.writers import PortWriter
 __all__: list[str] = []
 
 
-class Verdict(NamedTuple):
+class RowVerdict(NamedTuple):
     """A filter's decision about one row of a batch."""
 
     row: int
@@ -43,7 +43,7 @@ class ColumnFilter(Filter):
     annotated_keys: tuple[str, ...] = ()
     """The metadata keys that the filter may add."""
 
-    def judge_columns(self, rows: DocumentColumns) -> list[Verdict]:
+    def judge_columns(self, rows: DocumentColumns) -> list[RowVerdict]:
         """Decide as ``judge`` would, and return the verdicts in order. Other rows are kept unchanged."""
         raise NotImplementedError
 

@@ -18,7 +18,7 @@ from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
-from tokenmill.data.column_bypass import ColumnFilter, Verdict
+from tokenmill.data.column_bypass import ColumnFilter, RowVerdict
 from tokenmill.data.dedup import lines, workloads
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
@@ -98,7 +98,7 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
         self._count(itertools.compress(batch, (~is_member).tolist()))
         return list(itertools.compress(batch, is_member.tolist()))
 
-    def judge_columns(self, rows: DocumentColumns) -> list[Verdict]:
+    def judge_columns(self, rows: DocumentColumns) -> list[RowVerdict]:
         """Count all rows, and return a verdict for each member of a cluster."""
         for url, count in Counter(rows.urls).items():
             self._read_by_domain[domain_of(url)] += count
@@ -114,7 +114,7 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
             annotations, reason = self._judge_member(cluster, size_and_flags, rows.urls[row])
             if self._needs_excerpt(cluster, reason):
                 self._remember(cluster, reason, Document(rows.ids[row], rows.texts[row], rows.urls[row]))
-            verdicts.append(Verdict(row, annotations, reason))
+            verdicts.append(RowVerdict(row, annotations, reason))
         return verdicts
 
     def _find_members(self, keys: Rows) -> tuple[Marks, Rows]:
