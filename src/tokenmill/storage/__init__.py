@@ -35,7 +35,7 @@ import json
 import os
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
@@ -694,6 +694,13 @@ def sha256_of(url: str) -> str:
     return digest.hexdigest()
 
 
+_WRITE_BYTES = 1 << 17
+"""Larger data is written in parts, so that each part is hashed while it is in the processor's cache.
+
+Linux also puts larger writes into huge pages, which are slow to obtain in a virtual machine.
+"""
+
+
 class OutputFile(io.RawIOBase):
     """A new file under a private name, which is hashed while it is written.
 
@@ -733,10 +740,16 @@ class OutputFile(io.RawIOBase):
         Raises:
             StorageError: the bytes could not be written.
         """
+        view = memoryview(data)
+        size = view.nbytes
+        parts: Iterable[Any] = [data]
+        if size > _WRITE_BYTES and view.c_contiguous and is_local(self.url):
+            flat = view.cast("B")
+            parts = (flat[start : start + _WRITE_BYTES] for start in range(0, size, _WRITE_BYTES))
         with _storage_errors(self.url, "write a file"):
-            self._file.write(data)
-        self._digest.update(data)
-        size = memoryview(data).nbytes
+            for part in parts:
+                self._file.write(part)
+                self._digest.update(part)
         self.num_bytes += size
         return size
 
