@@ -491,3 +491,45 @@ def test_documents_without_text_are_kept_and_counted_in_a_warning(tmp_path: Path
     assert counters["train_documents"] + counters["heldout_documents"] == 3
     [figure] = build_text_warnings("tokens", counters)
     assert "no text to tokenize in 2 documents" in figure["rows"][0][0]
+
+
+@pytest.mark.parametrize(
+    "odd_text",
+    [
+        "",
+        "“Grüße” — Привет, 中文 😀",
+        "The Kelvin sign \u212a and the separator \U0010ffff need the slow encoder.",
+        f"A literal {END_TOKEN} and a <b>tag</b>.",
+        " <!DOCTYPE html><p>A raw page",
+        "half of a pair: \ud83d",
+        None,
+    ],
+)
+def test_large_job_that_keeps_texts_in_utf8_writes_the_same_shards_and_counters(
+    tmp_path, documents, monkeypatch, odd_text
+):
+    tokenizer_file = trained(tmp_path / "tokenizer", documents)
+    rows = [{"id": f"d{index}", "text": f"“{text}”\n" * 30} for index, text in enumerate(texts(400))]
+    rows[350]["text"] = odd_text
+    path = tmp_path / "rows.jsonl"
+    lines = [json.dumps(row, ensure_ascii=not index % 2) for index, row in enumerate(rows)]
+    path.write_text("\r\n".join(lines), encoding="utf-8-sig")
+    joined_batches = []
+    encode_joined = FastEngine.encode_joined
+
+    def record_call(*arguments):
+        joined_batches.append(encode_joined(*arguments))
+        return joined_batches[-1]
+
+    def tokenize(name):
+        task = task_for(tmp_path / name, documents=[path], tokenizer=[tokenizer_file])
+        run(TokenizeConfig(heldout_share=0.1), task)
+        shards = [output(task, f"{port}/00000.tokens").read_bytes() for port in ("train", "heldout")]
+        return shards, task.counters.values
+
+    monkeypatch.setattr(FastEngine, "encode_joined", record_call)
+    expected = tokenize("small")
+    assert not joined_batches
+    monkeypatch.setattr("tokenmill.data.tokenize._MIN_KERNEL_BYTES", 0)
+    assert tokenize("large") == expected
+    assert joined_batches

@@ -11,6 +11,7 @@ Text is encoded with the fast ``gigatoken`` library where possible, and otherwis
 
 import contextlib
 import functools
+import importlib.util
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -26,6 +27,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field, list_file_indices
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
@@ -44,7 +46,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens import files
-from tokenmill.tokens.engine import Encoded
+from tokenmill.tokens.engine import Encoded, may_have_huge_word
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
@@ -63,6 +65,8 @@ __all__ = [
 ]
 
 FILE_NAME = TOKENIZER_NAME
+_MIN_KERNEL_BYTES = 100_000_000
+"""A job with less input would lose more time by importing Numba than the kernels save."""
 _CHECKED_TEXTS = 32
 _CHECKED_CHARACTERS = 4000
 _FULLY_CHECKED_BYTES = 200_000_000
@@ -259,10 +263,10 @@ def run(config: TokenizeConfig, task: Task) -> None:
     tokenizer = load_document_tokenizer(task, config)
     # A shard without input has no sources, but must still write a file to each output.
     if not config.by_source or not task.inputs(config.documents_input):
-        _write_shards(config, task, tokenizer, task.shard_name, _read_shard(task, config))
+        _write_shards(config, task, tokenizer, task.shard_name, _read_shard(task, config, tokenizer))
         return
     sources = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
-    account = account_of(task)
+    account = _open_account(task, config, tokenizer)
     for source, pieces in sources.items():
         batches = read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
         _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", batches)
@@ -371,7 +375,7 @@ def encode_documents(
     ``tokenizers`` on a sample of the first documents.
     """
     if documents is None:
-        batches = _read_shard(task, config)
+        batches = _read_shard(task, config, tokenizer)
     else:
         batches = cut_batches(without_removed(task, documents), config.batch_documents)
     for batch, encoded in _encode_batches(task, config, tokenizer, batches):
@@ -409,6 +413,9 @@ class _BatchEncoder:
     def encode(self, batch: Sequence[Document]) -> tuple[Sequence[Document], Encoded]:
         """Return the documents whose text is valid Unicode, and their ids."""
         tokenizer = self._tokenizer
+        texts = list_field(batch, "text")
+        if isinstance(texts, PackedTexts) and (encoded := self._encode_packed(texts)):
+            return batch, encoded
         valid, utf8, errors = _encode_utf8(batch)
         texts = list_field(valid, "text")
         if texts and self._num_checked < _CHECKED_TEXTS:
@@ -430,6 +437,28 @@ class _BatchEncoder:
             self._task.log.warning("broken: %s", error)
             self._task.counters.add("broken/lone_surrogate", 1)
         return valid, ids
+
+    def _encode_packed(self, texts: PackedTexts) -> Encoded | None:
+        """Return the ids of texts that the reader has left in UTF-8, or None if they must be decoded."""
+        # deferred: the module needs Numba, which a small job does not
+        from tokenmill.data.joined_texts import join_texts
+
+        if self._num_checked < _CHECKED_TEXTS:
+            self._check(texts)
+        sizes = texts.sizes
+        if may_have_huge_word(sizes.max()):
+            return None
+        joined = join_texts(texts)
+        if any(is_html(texts[index]) for index in joined.with_tags):
+            return None  # counting raw pages needs the documents' metadata
+        encoded = self._tokenizer.encode_joined(joined.utf8, joined.rare_utf8, self._end)
+        if encoded is None:
+            return None
+        encoded = encoded.between(self._tokenizer.special.begin, ())
+        if not sizes.all():
+            self._task.counters.add("empty_text_documents", int(np.count_nonzero(sizes == 0)))
+        self.num_bytes += int(sizes.sum())
+        return encoded
 
     def _check(self, texts: Sequence[str]) -> None:
         """Compare the two encoders on some of the texts, until ``_CHECKED_TEXTS`` have been checked.
@@ -480,7 +509,7 @@ def _count_raw_pages(batch: Sequence[Document], utf8: Sequence[bytes]) -> int:
     """Count the documents that are raw HTML. Source files are exempt, since their markup is wanted."""
     texts = list_field(batch, "text")
     bracket = ord("<")  # the search for a byte is much faster than that for a character
-    with_tags = [index for index, data in enumerate(utf8) if bracket in data]
+    with_tags = [index for index, data in enumerate(utf8) if not data[:1].isalnum() and bracket in data]
     return sum(is_html(texts[index]) and "repository" not in batch[index].metadata for index in with_tags)
 
 
@@ -556,8 +585,22 @@ def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.b
     return in_span
 
 
-def _read_shard(task: Task, config: TokenizeConfig) -> Iterator[Sequence[Document]]:
+def _open_account(task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> Account:
+    """Return the account for reading a shard. In a large job, it has the reader leave texts in UTF-8."""
     account = account_of(task)
+    shard_bytes = sum(piece.end - piece.start for piece in task.inputs(config.documents_input))
+    is_large = shard_bytes * task.num_shards >= _MIN_KERNEL_BYTES
+    needs_documents = bool(config.repositories or config.loss_spans_key)
+    if is_large and tokenizer.takes_joined and not needs_documents and importlib.util.find_spec("numba"):
+        # deferred: the module needs Numba, which a small job does not
+        from tokenmill.data.formats.flat_lines import parse_flat_lines
+
+        account.parse_flat_lines = parse_flat_lines
+    return account
+
+
+def _read_shard(task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> Iterator[Sequence[Document]]:
+    account = _open_account(task, config, tokenizer)
     pieces = task.inputs(config.documents_input)
     yield from read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
     count_broken(task, account)

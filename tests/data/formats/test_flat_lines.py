@@ -20,7 +20,7 @@ def test_flat_lines_give_the_columns_of_orjson(keys, ensure_ascii):
     rng = random.Random(0)
     lines = []
     for number in range(300):
-        text = "".join(rng.choices(CHARACTERS, k=number % 40))
+        text = "".join(rng.choices(CHARACTERS, k=number % 40)) + "plain " * (number % 17)
         record = {key: text if key == "text" else rng.choice(CELLS) for key in keys}
         lines.append(
             json.dumps(record, ensure_ascii=ensure_ascii).encode() + rng.choice([b"", b"\n", b" \r\n"])
@@ -44,6 +44,13 @@ def test_damaged_line_is_refused_unless_orjson_reads_the_same_values():
             assert {key: column[4] for key, column in records.columns.items()} == orjson.loads(line)
             num_accepted += 1
     assert 100 < num_accepted < len(damaged) / 2
+
+
+@pytest.mark.parametrize("special", [b'"', b"\\x", b"\x1f", b"\n"])
+def test_invalid_byte_is_found_at_every_offset_of_a_long_text(special):
+    for offset in range(100):
+        line = b'{"text":"' + b"a" * offset + special + b"a" * (100 - offset) + b'"}'
+        assert parse_flat_lines([b'{"text":"a"}'] * 8 + [line], "text") is None
 
 
 @pytest.mark.parametrize(

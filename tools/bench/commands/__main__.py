@@ -50,6 +50,8 @@ MARGINAL_LIMITS_AND_AIMS = {
     ("dedup", "short"): (1.3, 0.9),
 }
 WORKS = ("tokens", "dedup", "web", "fineweb", "start", "datatrove", "train")
+ONE_PROCESS = ("--executor", "local")
+"""For marginal times: with two workers, the start-up of the second one would count as work."""
 MAX_PROCESS_MB = 500
 
 
@@ -77,11 +79,19 @@ class Bench:
         source = self.work / "release/src" if is_release else ROOT / "src"
         return ["env", f"PYTHONPATH={source}", sys.executable, "-m", "tokenmill.cli", *words]
 
-    def own(self, recipe: str, files: str, verb: str = "run", *, is_release: bool = False) -> Command:
+    def own(
+        self,
+        recipe: str,
+        files: str,
+        verb: str = "run",
+        *,
+        is_release: bool = False,
+        executor: Sequence[str] = PROCESSES,
+    ) -> Command:
         """Return the command of a recipe for the files that match a pattern."""
         flags: list[object] = ["--data", self.work / files, "--run-dir", self.out]
         if verb == "run":
-            flags += PROCESSES
+            flags += executor
         if recipe != "dedup":
             flags += ["--tokenizer", self.tokenizer]
         if recipe == "web":
@@ -169,17 +179,19 @@ def compare_on_files(bench: Bench, recipe: str, size: str, ending: str) -> Itera
     name = f"{recipe}, {size}, {ending}"
     files = f"{size}-*.{ending}"
     tiny = f"three.{ending}"
-    peer_tiny, own_tiny, peer, own = bench.take_turns(
-        bench.plain(recipe, tiny),
-        bench.own(recipe, tiny),
-        bench.plain(recipe, files),
-        bench.own(recipe, files),
+    in_one_process = [bench.own(recipe, each, executor=ONE_PROCESS) for each in (tiny, files)]
+    peer_tiny, peer, own_tiny, own = bench.take_turns(
+        bench.plain(recipe, tiny), bench.plain(recipe, files), *in_one_process
     )
     limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
-    yield time_row(name, own, peer, LIMITS[recipe, size])
     yield time_row(f"{name}, marginal", own - own_tiny, peer - peer_tiny, limit) | {"aim": aim}
+    yield bench.memory_row(f"{name}, marginal")
+    if bench.options.marginal:
+        return
+    peer, own = bench.take_turns(bench.plain(recipe, files), bench.own(recipe, files))
+    yield time_row(name, own, peer, LIMITS[recipe, size])
     yield bench.memory_row(name)
-    if not bench.options.marginal and ending == bench.options.formats[-1]:
+    if ending == bench.options.formats[-1]:
         tenth = bench.measure(bench.own(recipe, files.replace("*", "0")))
         yield time_row(f"{name}, over a tenth of it", own, tenth, 11)
 

@@ -1,9 +1,10 @@
 """Parse a batch of JSON lines into columns, and leave the texts in UTF-8.
 
-Deduplication only hashes and copies the texts, so a ``str`` and a ``dict`` for each line would be wasted. A
-kernel checks that the lines are *flat*: objects with the same keys in the same order, without nested arrays
-or objects. It unescapes the texts, and collects all other values for a single call of orjson. If any
-line is not flat or not strict JSON, the reader parses the batch line by line, and counts its faults.
+Deduplication and tokenization need only the bytes of the texts, so a ``str`` and a ``dict`` for each line
+would be wasted. A kernel checks that the lines are *flat*: objects with the same keys in the same order,
+without nested arrays or objects. It unescapes the texts, and collects all other values for a single call of
+orjson. If any line is not flat or not strict JSON, the reader parses the batch line by line, and counts its
+faults.
 """
 
 import numpy as np
@@ -24,6 +25,8 @@ _COLON = ord(":")
 _OPENING_BRACE = ord("{")
 _CLOSING_BRACE = ord("}")
 _LETTER_U = ord("u")
+_STRIDE = 32
+"""The number of bytes of a string that are examined at once."""
 _INVALID = -1
 """The offset that a kernel returns for text that it does not accept."""
 _UNESCAPED = np.zeros(256, np.uint8)
@@ -168,16 +171,18 @@ def _unescape(line: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]
         return _INVALID, size
     pos += 1
     while pos < len(line):
-        byte = line[np.uint64(pos)]
-        pos += 1
-        if (byte >= 0x20) & (byte != _QUOTE) & (byte != _BACKSLASH):
-            texts[np.uint64(size)] = byte
-            size += 1
-        elif byte == _QUOTE:
-            return pos, size
-        elif byte != _BACKSLASH or pos == len(line):
+        plain_end = _find_special(line, pos)
+        if plain_end == len(line):
             break
-        elif _UNESCAPED[line[pos]]:
+        copy_into(texts[size:], line[pos:plain_end])
+        size += plain_end - pos
+        byte = line[plain_end]
+        pos = plain_end + 1
+        if byte == _QUOTE:
+            return pos, size
+        if byte != _BACKSLASH or pos == len(line):
+            break
+        if _UNESCAPED[line[pos]]:
             texts[size] = _UNESCAPED[line[pos]]
             size += 1
             pos += 1
@@ -187,6 +192,27 @@ def _unescape(line: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]
                 break
             size += _encode(code, texts[size:])
     return _INVALID, size
+
+
+@compiled_inline
+def _find_special(line: Bytes, pos: int) -> int:
+    """Return the offset of the next quote, backslash or control character, or else the end of the line."""
+    while pos + _STRIDE <= len(line):
+        # Without branches, and with unsigned indices, this loop compiles to vector instructions.
+        has_special = False
+        for offset in range(_STRIDE):
+            has_special |= _is_special(line[np.uint64(pos + offset)])
+        if has_special:
+            break
+        pos += _STRIDE
+    while pos < len(line) and not _is_special(line[np.uint64(pos)]):
+        pos += 1
+    return pos
+
+
+@compiled_inline
+def _is_special(byte: int) -> bool:
+    return (byte < 0x20) | (byte == _QUOTE) | (byte == _BACKSLASH)
 
 
 @compiled_lean

@@ -179,13 +179,18 @@ def strip_common(utf8: bytes) -> str:
     return b"".join(parts).decode()
 
 
+def may_have_huge_word(num_bytes: int) -> bool:
+    """Return whether a text of some size is long enough for ``has_huge_word``."""
+    return num_bytes > _BLOCK_CHARACTERS
+
+
 def has_huge_word(*texts: str) -> bool:
     """Return whether any text has a word of millions of letters.
 
     The fast encoder would need 25 bytes for each letter. A run of one repeated letter does not count, since
     ``windows`` cannot split it for every tokenizer.
     """
-    if sum(map(len, texts)) <= _BLOCK_CHARACTERS:
+    if not may_have_huge_word(sum(map(len, texts))):
         return False
     for text in texts:
         for end in range(_BLOCK_CHARACTERS, len(text), _BLOCK_CHARACTERS):
@@ -320,6 +325,17 @@ class FastEngine:
         assert len(encoded) == len(texts)
         return encoded
 
+    @property
+    def takes_joined(self) -> bool:
+        """True if ``encode_joined`` may be used, since no text has to be split at an added token first."""
+        return self._may_join and not self.added.needs_search
+
+    def encode_joined(self, utf8: bytes, end: Sequence[int]) -> Encoded:
+        """Encode like ``encode``, but texts in UTF-8 of which each is followed by ``SEPARATOR``."""
+        self._limit_cache()
+        self._num_characters += len(utf8)
+        return self._encode_separated(utf8, end)
+
     def find_missing_bytes(self, encoded: Encoded) -> list[int]:
         """Return the indices of the encoded texts that have a byte without a token.
 
@@ -348,7 +364,10 @@ class FastEngine:
         return Encoded.of(list(map(self._encode_text, utf8))).between((), end)
 
     def _encode_joined(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
-        ids = self._encode_text(SEPARATOR.encode().join([*utf8, b""]))
+        return self._encode_separated(SEPARATOR.encode().join([*utf8, b""]), end)
+
+    def _encode_separated(self, utf8: bytes, end: Sequence[int]) -> Encoded:
+        ids = self._encode_text(utf8)
         is_separator = ids == self._translation.separator_id
         separator_indices = np.flatnonzero(is_separator)
         if len(end) == 1:  # the usual case needs no copy

@@ -100,6 +100,11 @@ class AddedTokens:
             return not _COMPOSABLE.match(content[-1])
         return self._normalizers == [MARK_SPACES] and " " not in content and SPACE not in content
 
+    @property
+    def needs_search(self) -> bool:
+        """False if the fast encoder gets every added token right, so that ``occur_in`` is always False."""
+        return bool(self._searched_pattern)
+
     def occur_in(self, *texts: str) -> bool:
         """Return whether some texts may contain an added token that the fast encoder would get wrong."""
         if not self._searched_pattern:
