@@ -22,6 +22,7 @@ from tokenmill.alignment.first_step import open_checks
 from tokenmill.alignment.lora import with_default_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.new_tokens import check_new_rows
+from tokenmill.alignment.onednn import suits_onednn, use_onednn
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.alignment.weights import SCORE, Role
@@ -37,6 +38,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.tokens.chat.begun import asks_for_date, with_run_date
 from tokenmill.tokens.files import load_tokenizer
@@ -168,6 +170,10 @@ class Session:
         model.cache_tokens = self.fit.setup.cache_tokens if self.fit else 0
         model.is_capacity_planned |= self.has_cpu_plan
         model.checks = self.checks
+        dtype = choose_dtype(options.dtype, self.world.device)
+        is_faster = role.learns and suits_onednn(model.config.hidden_size, self.world.device, dtype)
+        if is_faster and has_change(self.task, Change.ONEDNN_MATMULS):
+            use_onednn(model.chunks)
         return model
 
     def _with_layers(self, role: Role, source: tensor_files.Checkpoint) -> Role:

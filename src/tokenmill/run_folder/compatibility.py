@@ -141,6 +141,8 @@ class Change(enum.Enum):
     """An import carries a model's encoders and MTP blocks, so that they reach its exports."""
     CPU_MICROBATCH_BY_MEMORY = _Since(revision=11)
     """Fine-tuning on CPUs chooses its microbatch size by memory, which changes its results by rounding."""
+    ONEDNN_MATMULS = _Since(revision=11)
+    """Fine-tuning on AMD processors with AVX-512 multiplies with oneDNN, which also changes the rounding."""
 
 
 _CHANGES_BY_OWN_REVISION = (

@@ -5,6 +5,7 @@ import runpy
 from pathlib import Path
 
 import datasets
+import transformers
 import trl
 
 
@@ -28,6 +29,10 @@ def main() -> None:
         "logging_steps": 1,
     }
     arguments = {"train_dataset": datasets.Dataset.from_list(job["rows"])}
+    # AutoTokenizer would drop the file's rule that splits off digits, and so give other ids for some rows.
+    arguments["processing_class"] = transformers.PreTrainedTokenizerFast.from_pretrained(
+        job["model"], padding_side="left"
+    )
     if name == "SFT":
         options.update(train_sampling_strategy="sequential", padding_free=True, max_length=None)
     elif name == "DPO":

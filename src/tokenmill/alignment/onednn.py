@@ -1,0 +1,86 @@
+"""Multiply with oneDNN in place of MKL when fine-tuning on an AMD processor with AVX-512.
+
+torch contains both libraries, and calls MKL for float32. MKL uses AVX-512 only on Intel's processors, so on
+Zen 5 oneDNN is twice as fast. Without AVX-512, oneDNN is the slower one.
+"""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from tokenmill.base import system
+from tokenmill.base.internals import has_internal
+from tokenmill.kernels.checking.fast_paths import is_on
+from tokenmill.parallel.linear import GradientTarget, OwnMatmuls
+from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+
+__all__: list[str] = []
+
+_MIN_HIDDEN_SIZE = 256
+"""For a narrower model, oneDNN's preparation of each new shape costs more than it saves."""
+
+
+def suits_onednn(hidden_size: int, device: torch.device, dtype: torch.dtype) -> bool:
+    """Return whether oneDNN is faster than torch's usual matmuls for a model on this machine."""
+    if device.type != "cpu" or dtype != torch.float32 or hidden_size < _MIN_HIDDEN_SIZE:
+        return False
+    has_avx512 = torch.backends.cpu.get_cpu_capability() == "AVX512"
+    if not has_avx512 or "AMD" not in system.read_processor_name():
+        return False
+    return has_internal("torch.ops.mkldnn._linear_pointwise", "X W B attr scalars algorithm")
+
+
+def use_onednn(chunks: Iterable[nn.Module]) -> None:
+    """Make the dense linear layers of a model's chunks train with oneDNN."""
+    matmuls = OneDnnMatmuls()
+    for chunk in chunks:
+        for module in chunk.modules():
+            if isinstance(module, ColumnLinear | RowLinear):
+                module.matmuls = matmuls
+
+
+class OneDnnMatmuls(OwnMatmuls):
+    """``Matmuls`` in float32 on a CPU. They belong to the fast path ``cpu_kernels``."""
+
+    def outputs(self, rows: Tensor, weights: Sequence[Tensor]) -> list[Tensor]:
+        """Return X Wᵀ for each weight."""
+        if not _takes(rows):
+            return super().outputs(rows, weights)
+        return [_multiply_transposed(rows, weight) for weight in weights]
+
+    def input_gradient(self, grads: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
+        """Return Σ dY W."""
+        if not _takes(grads[0]):
+            return super().input_gradient(grads, weights)
+        total = _multiply_transposed(grads[0], weights[0].t())
+        for grad, weight in zip(grads[1:], weights[1:], strict=True):
+            total += _multiply_transposed(grad, weight.t())
+        return total
+
+    def weight_gradient(self, grad: Tensor, rows: Tensor, target: GradientTarget | None) -> Tensor | None:
+        """Return dYᵀ X, or add it to a target."""
+        if not _takes(grad):
+            return super().weight_gradient(grad, rows, target)
+        product = _multiply_transposed(grad.t(), rows.t())
+        if target is None:
+            return product
+        total, accumulates = target
+        if accumulates:
+            total += product
+        else:
+            total.copy_(product)
+        return None
+
+
+def _takes(rows: Tensor) -> bool:
+    return rows.dtype == torch.float32 and rows.numel() > 0 and is_on("cpu_kernels")
+
+
+def _multiply_transposed(left: Tensor, right: Tensor) -> Tensor:
+    """Return ``left @ right.T``."""
+    # oneDNN reads a matrix or its transpose in place. With any other strides it is slow.
+    if not right.t().is_contiguous():
+        right = right.contiguous()
+    product: Tensor = torch.ops.mkldnn._linear_pointwise(left, right, None, "none", [], "")
+    return product

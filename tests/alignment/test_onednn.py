@@ -1,0 +1,65 @@
+"""oneDNN's matmuls give torch's results, and are chosen only where they are faster."""
+
+import pytest
+import torch
+
+from tokenmill.alignment import onednn
+from tokenmill.kernels.checking.fast_paths import turned_off
+from tokenmill.parallel.linear import OwnMatmuls, linear
+
+pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch lacks oneDNN")
+
+
+def compute_all(matmuls, num_rows):
+    generator = torch.Generator().manual_seed(0)
+
+    def draw(*shape):
+        """Return small integers, whose sums are exact in any order."""
+        return torch.randint(-8, 8, shape, generator=generator).float()
+
+    rows = draw(num_rows, 80)[:, :40]  # not contiguous
+    weights = [draw(24, 40), draw(7, 40)]
+    grads = [draw(num_rows, 24), draw(1, 1).expand(num_rows, 7)]
+    overwritten = torch.full((24, 40), torch.nan)
+    accumulated = draw(24, 40)
+    assert matmuls.weight_gradient(grads[0], rows, (overwritten, False)) is None
+    assert matmuls.weight_gradient(grads[0], rows, (accumulated, True)) is None
+    leaves = [rows.clone().requires_grad_(), weights[0].clone().requires_grad_()]
+    return [
+        *matmuls.outputs(rows, weights),
+        matmuls.input_gradient(grads, weights),
+        matmuls.weight_gradient(grads[1], rows, None),
+        overwritten,
+        accumulated,
+        *torch.autograd.grad(linear(*leaves, matmuls), leaves, grads[0]),
+    ]
+
+
+@pytest.mark.parametrize("num_rows", [0, 1, 33])
+def test_outputs_and_gradients_equal_those_of_torch(num_rows):
+    expected = compute_all(OwnMatmuls(), num_rows)
+    torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), num_rows), expected, rtol=0, atol=0)
+
+
+def test_onednn_is_not_called_while_its_fast_path_is_off(monkeypatch):
+    monkeypatch.setattr(onednn, "_multiply_transposed", None)
+    with turned_off(["cpu_kernels"]):
+        torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), 5), compute_all(OwnMatmuls(), 5))
+
+
+@pytest.mark.parametrize(
+    ("processor", "capability", "hidden_size", "dtype", "expected"),
+    [
+        ("AMD EPYC 9555", "AVX512", 576, torch.float32, True),
+        ("AMD EPYC 7763", "AVX2", 576, torch.float32, False),
+        ("Intel(R) Xeon(R) Gold 6338", "AVX512", 576, torch.float32, False),
+        ("AMD EPYC 9555", "AVX512", 64, torch.float32, False),
+        ("AMD EPYC 9555", "AVX512", 576, torch.bfloat16, False),
+    ],
+)
+def test_onednn_is_chosen_for_wide_float32_models_on_amd_with_avx512(
+    monkeypatch, processor, capability, hidden_size, dtype, expected
+):
+    monkeypatch.setattr(onednn.system, "read_processor_name", lambda: processor)
+    monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: capability)
+    assert onednn.suits_onednn(hidden_size, torch.device("cpu"), dtype) == expected
