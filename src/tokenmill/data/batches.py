@@ -13,7 +13,7 @@ import orjson
 
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, ReadItem
-from tokenmill.data.packed_texts import list_lengths
+from tokenmill.data.packed_texts import PackedTexts, list_lengths
 
 __all__: list[str] = []
 
@@ -21,6 +21,8 @@ Batch = list[Document]
 MAX_BATCH_DOCUMENTS = 1024
 MAX_BATCH_BYTES = 1 << 18
 """A batch ends once it has reached this size, so that it stays in the processor's cache."""
+MAX_PACKED_BYTES = 5 * MAX_BATCH_BYTES
+"""Texts that stay in UTF-8 need so little work that the fixed cost of a batch matters more than the cache."""
 _PAGE_FACTOR = 4
 """Batches of undecoded pages may be this many times larger than ``MAX_BATCH_BYTES``.
 
@@ -85,10 +87,11 @@ def cut_columns(columns: DocumentColumns, max_documents: int) -> Iterator[Docume
         mean_bytes = _measure_metadata(columns.metadata) // len(columns)
         sizes = map(mean_bytes.__add__, sizes)
     offsets = list(itertools.accumulate(sizes, initial=0))
+    max_bytes = MAX_PACKED_BYTES if type(columns.texts) is PackedTexts else MAX_BATCH_BYTES
     start = 0
     while start < len(columns):
         last_end = min(start + max_documents, len(columns))
-        end = bisect.bisect_left(offsets, offsets[start] + MAX_BATCH_BYTES, start + 1, last_end)
+        end = bisect.bisect_left(offsets, offsets[start] + max_bytes, start + 1, last_end)
         yield columns[start:end]
         start = end
 

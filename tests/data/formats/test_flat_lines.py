@@ -6,8 +6,11 @@ import random
 import orjson
 import pytest
 
+from tokenmill.data.formats import jsonl
 from tokenmill.data.formats.flat_lines import parse_flat_lines
+from tokenmill.data.formats.lines import LineBatch
 from tokenmill.data.formats.record_batches import find_columns
+from tokenmill.errors import FormatError
 
 CHARACTERS = [*map(chr, range(0x80)), *"\x80é\u07ff\u0800€\ud7ff\ue000\uffff\U00010000😀\U0010ffff"]
 CELLS = ["", 'a",\\', "é", 0, -1.5e300, 1 << 70, None, True, False]
@@ -62,3 +65,15 @@ def test_line_that_is_not_flat_is_left_to_the_other_parser(line):
     assert parse_flat_lines(others, "text") is not None
     assert parse_flat_lines([*others, line], "text") is None
     assert parse_flat_lines([line, *others], "text") is None
+
+
+def test_long_lines_are_joined_and_passed_on_before_the_error_of_a_damaged_file():
+    def read_damaged():
+        for number in range(7):
+            yield LineBatch([number * 200_000], [b"a" * 200_000])
+        raise FormatError("the file is damaged", where="a file")
+
+    batches = jsonl._join_small_batches(read_damaged())
+    assert [len(next(batches).lines), len(next(batches).lines)] == [6, 1]
+    with pytest.raises(FormatError):
+        next(batches)

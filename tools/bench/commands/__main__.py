@@ -14,12 +14,14 @@ fasttext-numpy2-wheel. nanogpt.py says what is equal in the two training runs.
 """
 
 import argparse
+import copy
 import gzip
 import shutil
 import statistics
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Self
 
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
@@ -73,6 +75,12 @@ class Bench:
             write_crawl(options.data, work)
             unpack(ROOT, RELEASE, work / "release")
         write_three_rows(work)
+
+    def with_folder(self, name: str) -> Self:
+        """Return a copy whose commands write to another folder."""
+        other = copy.copy(self)
+        other.out = self.work / name
+        return other
 
     def tokenmill(self, *words: object, is_release: bool = False) -> Command:
         """Return a command of this checkout, or of the release."""
@@ -174,18 +182,34 @@ def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
         yield bench.memory_row(f"{recipe}, documents of 10 MB")
 
 
+def compare_marginal(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:
+    """Yield the rows of the marginal time, and of the largest process.
+
+    Each command has a folder of its own, which is deleted just before its next round. With a shared folder,
+    one side would write into the memory that the other's files have just freed, and the other into fresh
+    memory, which costs several times as much in a virtual machine.
+    """
+    runs = []
+    for name, files in (("tiny", f"three.{ending}"), ("large", f"{size}-*.{ending}")):
+        peer = bench.with_folder(f"peer-{name}")
+        own = bench.with_folder(f"own-{name}")
+        runs += [(peer, peer.plain(recipe, files)), (own, own.own(recipe, files, executor=ONE_PROCESS))]
+    # The first round is not counted, since it has no files to delete.
+    rounds = [[side.measure(command) for side, command in runs] for _ in range(1 + bench.options.rounds)]
+    peer_tiny, own_tiny, peer_large, own_large = map(statistics.median, zip(*rounds[1:], strict=True))
+    for side, _ in runs:
+        shutil.rmtree(side.out)
+    work = f"{recipe}, {size}, {ending}, marginal"
+    limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
+    yield time_row(work, own_large - own_tiny, peer_large - peer_tiny, limit) | {"aim": aim}
+    yield own.memory_row(work)
+
+
 def compare_on_files(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:
     """Yield the rows of `tokens` or `dedup` for one size of documents in one format."""
     name = f"{recipe}, {size}, {ending}"
     files = f"{size}-*.{ending}"
-    tiny = f"three.{ending}"
-    in_one_process = [bench.own(recipe, each, executor=ONE_PROCESS) for each in (tiny, files)]
-    peer_tiny, peer, own_tiny, own = bench.take_turns(
-        bench.plain(recipe, tiny), bench.plain(recipe, files), *in_one_process
-    )
-    limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
-    yield time_row(f"{name}, marginal", own - own_tiny, peer - peer_tiny, limit) | {"aim": aim}
-    yield bench.memory_row(f"{name}, marginal")
+    yield from compare_marginal(bench, recipe, size, ending)
     if bench.options.marginal:
         return
     peer, own = bench.take_turns(bench.plain(recipe, files), bench.own(recipe, files))

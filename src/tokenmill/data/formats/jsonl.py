@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 
 import orjson
 
+from tokenmill.data.batches import MAX_BATCH_BYTES, MAX_BATCH_DOCUMENTS, MAX_PACKED_BYTES
 from tokenmill.data.document import is_documents_file
 from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
@@ -37,6 +38,8 @@ _MAX_COLUMNS = 50
 """Column names are collected for the error about a missing text column until there are this many."""
 _MAX_PEEKED_BYTES = 16_000_000
 """The search for the text keys in the first records stops after this many bytes."""
+_JOINED_BYTES = MAX_PACKED_BYTES - MAX_BATCH_BYTES
+"""Joined lines stay below ``MAX_PACKED_BYTES``, so that they are not cut again."""
 Record = tuple[int, Any]
 """A JSON value and its offset in the text, as (offset, value)."""
 
@@ -201,7 +204,7 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
     A batch ends before a broken line, so that faults are counted in order.
     """
     parse_flat_lines = source.account.parse_flat_lines
-    for positions, lines in batches:
+    for positions, lines in _join_small_batches(batches) if parse_flat_lines else batches:
         records = parse_flat_lines(lines, source.config.text_key) if parse_flat_lines else None
         if records is not None:
             yield RecordBatch(positions, records)
@@ -216,6 +219,29 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
             if end < len(lines):  # the strict parser failed on the line at ``end``
                 yield from _parse_leniently(lines[end].removesuffix(b"\n"), positions[end], source)
             start = end + 1
+
+
+def _join_small_batches(batches: Iterator[LineBatch]) -> Iterator[LineBatch]:
+    """Join batches of long lines, since a few dozen texts in UTF-8 cost less than the Python around them."""
+    positions: list[int] = []
+    lines: list[bytes] = []
+    num_bytes = 0
+    try:
+        for batch in batches:
+            positions += batch.positions
+            lines += batch.lines
+            num_bytes += batch.positions[-1] - batch.positions[0] + len(batch.lines[-1])
+            if len(lines) >= MAX_BATCH_DOCUMENTS or num_bytes >= _JOINED_BYTES:
+                yield LineBatch(positions, lines)
+                positions = []
+                lines = []
+                num_bytes = 0
+    except Exception:
+        if lines:  # a caller that tolerates a damaged file keeps the lines before the damage
+            yield LineBatch(positions, lines)
+        raise
+    if lines:
+        yield LineBatch(positions, lines)
 
 
 def _parse_until_error(lines: Iterator[bytes]) -> list[Any]:
