@@ -14,20 +14,18 @@ fasttext-numpy2-wheel. nanogpt.py says what is equal in the two training runs.
 """
 
 import argparse
-import copy
 import gzip
 import shutil
 import statistics
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Self
 
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
 from tools.bench.commands.fineweb import compare_fineweb
 from tools.bench.commands.inputs import ROWS_PER_FILE, write_crawl, write_texts, write_three_rows
-from tools.lib.meter import measure
+from tools.lib.meter import keep_memory_backed, measure
 from tools.lib.program import (
     ROOT,
     TOOLS,
@@ -75,12 +73,6 @@ class Bench:
             write_crawl(options.data, work)
             unpack(ROOT, RELEASE, work / "release")
         write_three_rows(work)
-
-    def with_folder(self, name: str) -> Self:
-        """Return a copy whose commands write to another folder."""
-        other = copy.copy(self)
-        other.out = self.work / name
-        return other
 
     def tokenmill(self, *words: object, is_release: bool = False) -> Command:
         """Return a command of this checkout, or of the release."""
@@ -183,26 +175,16 @@ def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
 
 
 def compare_marginal(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:
-    """Yield the rows of the marginal time, and of the largest process.
-
-    Each command has a folder of its own, which is deleted just before its next round. With a shared folder,
-    one side would write into the memory that the other's files have just freed, and the other into fresh
-    memory, which costs several times as much in a virtual machine.
-    """
-    runs = []
-    for name, files in (("tiny", f"three.{ending}"), ("large", f"{size}-*.{ending}")):
-        peer = bench.with_folder(f"peer-{name}")
-        own = bench.with_folder(f"own-{name}")
-        runs += [(peer, peer.plain(recipe, files)), (own, own.own(recipe, files, executor=ONE_PROCESS))]
-    # The first round is not counted, since it has no files to delete.
-    rounds = [[side.measure(command) for side, command in runs] for _ in range(1 + bench.options.rounds)]
-    peer_tiny, own_tiny, peer_large, own_large = map(statistics.median, zip(*rounds[1:], strict=True))
-    for side, _ in runs:
-        shutil.rmtree(side.out)
+    """Yield the rows of the marginal time, and of the largest process."""
+    commands = []
+    for files in (f"three.{ending}", f"{size}-*.{ending}"):
+        commands += [bench.plain(recipe, files), bench.own(recipe, files, executor=ONE_PROCESS)]
+    with keep_memory_backed():
+        peer_tiny, own_tiny, peer_large, own_large = bench.take_turns(*commands)
     work = f"{recipe}, {size}, {ending}, marginal"
     limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
     yield time_row(work, own_large - own_tiny, peer_large - peer_tiny, limit) | {"aim": aim}
-    yield own.memory_row(work)
+    yield bench.memory_row(work)
 
 
 def compare_on_files(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:

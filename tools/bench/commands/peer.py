@@ -23,6 +23,7 @@ import orjson
 import zstandard
 
 END_ID = 50_256  # of GPT-2
+WRITTEN_IDS = 1 << 16  # as in tokenmill: a larger write takes a huge page, which may be slow to obtain
 STOP_WORDS = {"the", "be", "to", "of", "and", "that", "have", "with"}
 EMAIL = re.compile(r"\b[\w.+-]+@[\w-]+\.[\w.]+")
 find_letter = re.compile(r"[^\W\d]").search
@@ -54,9 +55,9 @@ def tokens(out: str, tokenizer_path: str, *paths: str) -> None:
             for start in range(0, len(texts), 2048):
                 layout = tokenizer.encode_batch(texts[start : start + 2048], parallel=False).layout
                 offsets = np.asarray(layout.offsets)
-                ids.write(
-                    np.insert(np.asarray(layout.content.data).astype(np.uint16), offsets[1:], END_ID).data
-                )
+                batch = np.insert(np.asarray(layout.content.data).astype(np.uint16), offsets[1:], END_ID)
+                for first in range(0, len(batch), WRITTEN_IDS):
+                    ids.write(batch[first : first + WRITTEN_IDS].data)
                 lengths.write((np.diff(offsets) + 1).astype(np.int32).data)
 
 
