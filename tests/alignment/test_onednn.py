@@ -1,5 +1,9 @@
 """oneDNN's matmuls give torch's results, and are chosen only where they are faster."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 import torch
 
@@ -45,6 +49,21 @@ def test_onednn_is_not_called_while_its_fast_path_is_off(monkeypatch):
     monkeypatch.setattr(onednn, "_multiply_transposed", None)
     with turned_off(["cpu_kernels"]):
         torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), 5), compute_all(OwnMatmuls(), 5))
+
+
+@pytest.mark.slow
+def test_onednn_forgets_old_shapes_so_that_its_memory_stays_small():
+    script = """
+import torch
+from tokenmill.alignment import onednn
+onednn.use_onednn([])
+for num_rows in [*range(2, 102), 2]:
+    print("next shape", flush=True)
+    onednn.OneDnnMatmuls().outputs(torch.ones(num_rows, 8), [torch.ones(8, 8)])
+"""
+    variables = os.environ | {"ONEDNN_VERBOSE": "profile_create"}
+    output = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True)
+    assert "create:cache_miss" in output.rpartition("next shape")[2]
 
 
 @pytest.mark.parametrize(

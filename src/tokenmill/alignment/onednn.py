@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.base import system
+from tokenmill.base.environment import set_defaults
 from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.linear import GradientTarget, OwnMatmuls
@@ -19,6 +20,11 @@ __all__: list[str] = []
 
 _MIN_HIDDEN_SIZE = 256
 """For a narrower model, oneDNN's preparation of each new shape costs more than it saves."""
+_CACHE_LIMITS = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}
+"""The numbers of prepared shapes that oneDNN and torch's wrapper around it keep.
+
+A microbatch needs about a dozen. Microbatches differ in length, so the default of 1,024 would take over 1 GB.
+"""
 
 
 def suits_onednn(hidden_size: int, device: torch.device, dtype: torch.dtype) -> bool:
@@ -33,6 +39,7 @@ def suits_onednn(hidden_size: int, device: torch.device, dtype: torch.dtype) -> 
 
 def use_onednn(chunks: Iterable[nn.Module]) -> None:
     """Make the dense linear layers of a model's chunks train with oneDNN."""
+    set_defaults(_CACHE_LIMITS)  # each cache reads its limit when it is first used
     matmuls = OneDnnMatmuls()
     for chunk in chunks:
         for module in chunk.modules():
