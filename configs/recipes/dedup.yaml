@@ -36,6 +36,6 @@ jobs:
   dedup:
     entry: tokenmill.data.dedup.minhash.run_filter
     inputs: {documents: documents, clusters: clusters.clusters}
-    # Level 3 makes the files 15 % smaller, and takes more than twice as long to compress them.
+    # Level 3 makes the files 11 to 14 % smaller, and takes about 1.7 times as long to compress them.
     config: {reader: {input: documents}, writer: {level: 1}}
     sharding: {over: documents}
