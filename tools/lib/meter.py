@@ -1,12 +1,10 @@
 """The CPU time and memory of a whole command, with all its processes."""
 
-import contextlib
-import mmap
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,8 +23,6 @@ usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6)
 sys.exit(code)
 """
-HUGE_PAGE_BYTES = 2 << 20
-BACKED_BYTES = 2 << 30
 
 
 class Usage(NamedTuple):
@@ -47,19 +43,3 @@ def measure(command: Sequence[object], out: Path) -> Usage:
         sys.exit(f"failed: {' '.join(words[3:])}\n{done.stderr[-2000:]}")
     seconds, peak_mb = map(float, done.stdout.split())
     return Usage(seconds, peak_mb, done.stderr)
-
-
-@contextlib.contextmanager
-def keep_memory_backed() -> Iterator[None]:
-    """Keep some free memory ready for the commands that are measured in this context.
-
-    The host of a virtual machine may take back each free huge page. Its next use then costs ten times the CPU
-    time of writing it, so the time of a command would depend on what was freed just before. This touches
-    some memory, and frees all of it except for one small page in each huge page.
-    """
-    with mmap.mmap(-1, BACKED_BYTES, flags=mmap.MAP_PRIVATE) as memory:
-        memory.madvise(mmap.MADV_NOHUGEPAGE)
-        memory[:: mmap.PAGESIZE] = b"x" * (BACKED_BYTES // mmap.PAGESIZE)
-        for start in range(0, BACKED_BYTES, HUGE_PAGE_BYTES):
-            memory.madvise(mmap.MADV_DONTNEED, start + mmap.PAGESIZE, HUGE_PAGE_BYTES - mmap.PAGESIZE)
-        yield

@@ -25,7 +25,7 @@ from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
 from tools.bench.commands.fineweb import compare_fineweb
 from tools.bench.commands.inputs import ROWS_PER_FILE, write_crawl, write_texts, write_three_rows
-from tools.lib.meter import keep_memory_backed, measure
+from tools.lib.meter import measure
 from tools.lib.program import (
     ROOT,
     TOOLS,
@@ -179,8 +179,7 @@ def compare_marginal(bench: Bench, recipe: str, size: str, ending: str) -> Itera
     commands = []
     for files in (f"three.{ending}", f"{size}-*.{ending}"):
         commands += [bench.plain(recipe, files), bench.own(recipe, files, executor=ONE_PROCESS)]
-    with keep_memory_backed():
-        peer_tiny, own_tiny, peer_large, own_large = bench.take_turns(*commands)
+    peer_tiny, own_tiny, peer_large, own_large = bench.take_turns(*commands)
     work = f"{recipe}, {size}, {ending}, marginal"
     limit, aim = MARGINAL_LIMITS_AND_AIMS[recipe, size]
     yield time_row(work, own_large - own_tiny, peer_large - peer_tiny, limit) | {"aim": aim}
