@@ -414,7 +414,8 @@ class _BatchEncoder:
         """Return the documents whose text is valid Unicode, and their ids."""
         tokenizer = self._tokenizer
         texts = list_field(batch, "text")
-        if isinstance(texts, PackedTexts) and (encoded := self._encode_packed(texts)):
+        encoded = self._encode_packed(texts) if isinstance(texts, PackedTexts) else None
+        if encoded is not None:
             return batch, encoded
         valid, utf8, errors = _encode_utf8(batch)
         texts = list_field(valid, "text")

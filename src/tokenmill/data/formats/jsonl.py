@@ -204,7 +204,9 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
     A batch ends before a broken line, so that faults are counted in order.
     """
     parse_flat_lines = source.account.parse_flat_lines
-    for positions, lines in _join_small_batches(batches) if parse_flat_lines else batches:
+    if parse_flat_lines:
+        batches = _join_small_batches(batches)
+    for positions, lines in batches:
         records = parse_flat_lines(lines, source.config.text_key) if parse_flat_lines else None
         if records is not None:
             yield RecordBatch(positions, records)
