@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import trafilatura
-from fastwarc.warc import ArchiveIterator, WarcRecordType
+from fastwarc.warc import ArchiveIterator, WarcRecord, WarcRecordType
 from tools.lib.extraction_pages import read_other_types
 from tools.lib.program import Row, new_parser, new_row, report, shared_data
 
@@ -33,14 +33,18 @@ OTHER_ARCHIVES = (
 """The files of other tools that are intact and hold real pages."""
 
 
+def is_page(record: WarcRecord) -> bool:
+    """Return whether a response is HTML, or does not say what it is."""
+    return record.is_http and "html" in (record.http_content_type or "text/html").lower()
+
+
 def read_archives(paths: Sequence[Path]) -> Iterator[tuple[str, str]]:
     """Yield the URL and the HTML of each page in some WARC files."""
     for path in paths:
         with path.open("rb") as file:
-            for record in ArchiveIterator(file, record_types=WarcRecordType.response):
-                if record.is_http and "html" in (record.http_content_type or "text/html").lower():
-                    html = decode_html(record.reader.read(), record.http_charset)[0]
-                    yield record.headers["WARC-Target-URI"], html
+            for record in filter(is_page, ArchiveIterator(file, record_types=WarcRecordType.response)):
+                html = decode_html(record.reader.read(), record.http_charset)[0]
+                yield record.headers["WARC-Target-URI"], html
 
 
 def read_all_pages(data: Path) -> Iterator[tuple[str, str]]:

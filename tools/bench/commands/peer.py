@@ -56,8 +56,8 @@ def tokens(out: str, tokenizer_path: str, *paths: str) -> None:
                 layout = tokenizer.encode_batch(texts[start : start + 2048], parallel=False).layout
                 offsets = np.asarray(layout.offsets)
                 batch = np.insert(np.asarray(layout.content.data).astype(np.uint16), offsets[1:], END_ID)
-                for first in range(0, len(batch), WRITTEN_IDS):
-                    ids.write(batch[first : first + WRITTEN_IDS].data)
+                starts = range(0, len(batch), WRITTEN_IDS)
+                ids.writelines(batch[first : first + WRITTEN_IDS].data for first in starts)
                 lengths.write((np.diff(offsets) + 1).astype(np.int32).data)
 
 
@@ -84,7 +84,8 @@ def dedup(out: str, *paths: str) -> None:
         )
         return
     is_kept = iter((firsts == 14).tolist())
-    with zstandard.open(f"{out}/kept.jsonl.zst", "wb") as sink:
+    compressor = zstandard.ZstdCompressor(level=1)  # the level of our recipe
+    with zstandard.open(f"{out}/kept.jsonl.zst", "wb", cctx=compressor) as sink:
         for file in open_each(paths):
             while lines := file.readlines(1 << 20):
                 sink.write(b"".join(compress(lines, is_kept)))

@@ -67,7 +67,7 @@ def _parse_columns(lines: list[bytes], text_key: str) -> FlatRecords | None:
     size = _scan_lines(np.frombuffer(data, np.uint8), ends, keys.data, keys.ends, text_index, texts, cells)
     if size == _INVALID:
         return None
-    values = orjson.loads(b"[%b]" % cells[: max(size - 1, 0)].data)  # without the last comma
+    values = orjson.loads(b"[%b]" % cells[: max(size - 1, 0)].tobytes())  # without the last comma
     names = [key for key in first if key != text_key]
     columns = {name: values[index :: len(names)] for index, name in enumerate(names)}
     packed = PackedTexts(texts[: ends[-1]], ends)

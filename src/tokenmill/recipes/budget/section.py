@@ -267,7 +267,7 @@ def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
     return kind
 
 
-def _page_seconds(job: JobValues, place: Place, edition: int) -> float:
+def _page_seconds(job: JobValues, place: Place, edition: int | None) -> float:
     """Return the CPU seconds that a job takes for a GB of compressed pages."""
     function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
     config = yaml_values.build(cls, job.get("config") or {}, place.at("config"))

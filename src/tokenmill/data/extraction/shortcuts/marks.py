@@ -139,7 +139,7 @@ class Marks:
         counts_siblings = _POSITION.search(parts["rest"]) and not parts["rest"].startswith(")")
         axis = ".//*" if counts_siblings else "descendant::*"
         marked_path = f"{parts['open']}{axis}[@{mark}]{parts['tags'] or ''}{parts['rest']}"
-        find = etree.XPath(marked_path, namespaces=_NAMESPACES)
+        find: Callable[[Any], Any] = etree.XPath(marked_path, namespaces=_NAMESPACES)
         if "|" in re.sub("'[^']*'", "", parts["rest"]):  # a union also finds elements without the mark
             return find
         return lambda tree: find(tree) if mark in self._present else []
