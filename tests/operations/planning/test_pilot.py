@@ -130,13 +130,13 @@ def terabyte(tmp_path):
 @pytest.mark.not_quick
 def test_plan_without_a_pilot_estimates_core_hours_without_claiming_an_upper_bound(terabyte):
     result = invoke("plan", *terabyte)
-    assert "need about 460 core-hours" in result.stdout
+    assert "need about 270 core-hours" in result.stdout
     assert "at most" not in result.stdout
 
 
 def test_pilot_extrapolation_scales_per_byte_time_but_not_task_startup_time(terabyte, tmp_path):
     recipe, run = recipes.load_recipe(str(terabyte[0])), str(tmp_path / "run")
-    assert pilot_recipe(recipe, run, 0.0, lambda _: False).jobs[0].sharding.sample == {"source": 0.00054}
+    assert pilot_recipe(recipe, run, 0.0, lambda _: False).jobs[0].sharding.sample == {"source": 0.00094}
     sample = Measurement(
         **dict.fromkeys(
             ("shard_seconds", "wait_seconds", "time_error", "yield_error", "documents", "tokens"), 0.0
@@ -157,9 +157,9 @@ def test_pilot_extrapolation_scales_per_byte_time_but_not_task_startup_time(tera
     headers = replace(sample, file_bytes={"documents": 1e7 / 16})
     found = predict(recipe, lay_out(recipe, run), {"half": headers}, LocalExecutor())
     assert found.stored_bytes.expected == pytest.approx(1e7 / 16 * found.jobs["half"].size.num_shards)
-    # a single shard cannot tell the two apart, and the declared rate of 1,660 s a GB counts
+    # a single shard cannot tell the two apart, and the declared rate of 960 s a GB counts
     cold = predict(recipe, lay_out(recipe, run), {"half": replace(sample, is_warm=False)}, LocalExecutor())
-    assert cold.core_hours.expected == pytest.approx(1660 / 3.6, rel=0.001)
+    assert cold.core_hours.expected == pytest.approx(960 / 3.6, rel=0.001)
 
 
 def test_pilot_line_fit_separates_fixed_time_per_shard_from_time_per_byte():
