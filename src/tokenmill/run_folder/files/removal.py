@@ -65,7 +65,7 @@ ANY_JOB_FILE = "|".join(
         JOB_FILE,
         r"(attempts|curves|done|exchange|flight_recorder|folded|heartbeats|leases|logs|progress)/.+",
         r"(episodes|quarantine|readers|released|removed|status|submissions|verdicts|withdrawn)/.+",
-        r"(cancelled|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
+        r"(cancelled|cpu_microbatch|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
         r"changed_in_job\.json",
         rf"{re.escape(JOB_YAML)}|{re.escape(MANIFEST_JSON)}|plan\.jsonl",
     ]
