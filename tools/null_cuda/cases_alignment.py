@@ -146,8 +146,8 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
         updater = method.updaters[0]
         collections.deque(TunedWeights(updater.model, updater.held()).merged(), maxlen=0)
 
-    def keep(*arguments: Any) -> session.Session:
-        sessions.append(make_session(*arguments))
+    def keep(*arguments: Any, **named: Any) -> session.Session:
+        sessions.append(make_session(*arguments, **named))
         return sessions[-1]
 
     def connect(_: object, mesh: Any, *__: object, **___: object) -> Any:

@@ -9,7 +9,7 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
 from tokenmill.native import optional
 
-__all__ = ["Selection"]
+__all__: list[str] = []
 
 _REGEXP = {"re": "http://exslt.org/regular-expressions"}
 _ATTRIBUTE = lazy_pattern(r"@[\w-]+")
