@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import trafilatura
 from fastwarc.warc import ArchiveIterator, WarcRecord, WarcRecordType
@@ -58,7 +59,10 @@ def read_all_pages(data: Path) -> Iterator[tuple[str, str]]:
 
 def extract_unmodified(html: str, options: set[str]) -> str:
     """Return trafilatura's text, or the name of its error as our extraction process reports it."""
-    arguments = {"favor_precision": "precision" in options, "include_tables": "tables" in options}
+    arguments: dict[str, Any] = {
+        "favor_precision": "precision" in options,
+        "include_tables": "tables" in options,
+    }
     try:
         return trafilatura.extract(html, include_comments=False, deduplicate=False, **arguments) or ""
     except Exception as error:  # ours must fail on the same pages

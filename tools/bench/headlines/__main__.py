@@ -31,6 +31,7 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.metadata import distributions, version
 from pathlib import Path
@@ -41,7 +42,7 @@ from tools.lib.program import ROOT, Row, format_row, machine, new_parser, report
 
 import tokenmill
 
-PARTS = {
+PARTS: dict[str, tuple[Callable[[Setting], Iterator[Row]], str]] = {
     "crawl": (crawl.measure_crawl, "datatrove"),
     "dump": (crawl.measure_dump, ""),
     "extraction": (parts.measure_extraction, "trafilatura"),

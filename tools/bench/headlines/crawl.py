@@ -14,7 +14,7 @@ from tools.bench.data.crawl import HTML_BYTES, build_crawl, crawled_pages
 from tools.bench.data.recipe import count_tokens, run_recipe
 from tools.bench.dump.corpus import write_holes
 from tools.bench.headlines.parts import DATA, HERE, compile_kernels
-from tools.bench.headlines.timing import Setting, Sizes, speed_row, time_sides
+from tools.bench.headlines.timing import Setting, Side, Sizes, speed_row, time_sides
 from tools.lib.meter import ONE_THREAD, Usage, measure
 from tools.lib.program import ROOT, TOKENMILL, Row, new_row
 
@@ -86,7 +86,7 @@ def measure_crawl(setting: Setting) -> Iterator[Row]:
     else:
         files = build_crawl(ROOT / ".cache/bench-data", HTML_BYTES)
     crawls = Crawls(setting, files)
-    sides = [*(partial(crawls.run_own, recipe) for recipe in RECIPES), crawls.run_peer]
+    sides: list[Side[int]] = [*(partial(crawls.run_own, recipe) for recipe in RECIPES), crawls.run_peer]
     fineweb, web, peer = time_sides(sides, crawls.sizes)
     tolerance = MAX_TINY_TOKEN_DIFFERENCE if setting.is_tiny else MAX_TOKEN_DIFFERENCE
     work = f"`fineweb`: {crawls.sizes.large:.0f} MB of WARC files to tokens"

@@ -5,7 +5,7 @@ from functools import partial
 
 from tools.bench.commands import nanogpt
 from tools.bench.headlines.parts import DATA
-from tools.bench.headlines.timing import Setting, Sizes, speed_row, time_sides
+from tools.bench.headlines.timing import Setting, Side, Sizes, speed_row, time_sides
 from tools.bench.two_ranks import sides
 from tools.lib.meter import Usage, measure
 from tools.lib.program import TOKENMILL, Row
@@ -40,8 +40,9 @@ def measure_one_process(setting: Setting) -> Iterator[Row]:
         "gpt2": f"pretraining a tiny GPT-2, {sizes.large} steps",
         "llama": "our usual Llama of that size",
     }
+    runs: list[Side[int]] = [*(partial(run_own, model) for model in works), run_peer]
     with nanogpt.on_one_core():
-        *timings, peer = time_sides([*(partial(run_own, model) for model in works), run_peer], sizes)
+        *timings, peer = time_sides(runs, sizes)
     for work, own in zip(works.values(), timings, strict=True):
         yield speed_row(work, own, peer, setting, is_same_work=nanogpt.is_same_size(own.result, peer.result))
 

@@ -13,6 +13,7 @@ MAX_START_UP_SHARE = 0.25
 """With a larger share on either side, the time of the whole command says little about the work."""
 
 Result = TypeVar("Result")
+Side = Callable[[Any], tuple[Usage, Result]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,9 +54,7 @@ class Timing(Generic[Result]):
         return 1 - self.steady_seconds * self.sizes.large / self.large_seconds
 
 
-def time_sides(
-    sides: Sequence[Callable[[Any], tuple[Usage, Result]]], sizes: Sizes, num_rounds: int = 1
-) -> list[Timing[Result]]:
+def time_sides(sides: Sequence[Side[Result]], sizes: Sizes, num_rounds: int = 1) -> list[Timing[Result]]:
     """Run each side at both sizes, in turns, so that a slow minute of the machine hits all sides.
 
     A side takes a size, runs its command, and returns the usage and a result by which the sides are compared.
