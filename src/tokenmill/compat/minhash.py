@@ -1,9 +1,9 @@
 """A deprecated helper that updates a MinHash signature for four hash functions at a time.
 
-Deprecated: use ``tokenmill.data.dedup.minhash.signature``.
+Deprecated: use ``tokenmill.data.dedup.minhash_kernels.signature``.
 """
 
-from tokenmill.data.dedup.minhash import lower_minima
+from tokenmill.data.dedup.minhash_kernels import lower_minima
 from tokenmill.data.words.hashes import Hashes
 
 __all__: list[str] = []

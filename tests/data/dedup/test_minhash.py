@@ -12,19 +12,15 @@ from datasketch import MinHash, MinHashLSH
 
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import (
-    NUMBER,
     BucketsConfig,
     MinHasher,
     SignaturesConfig,
-    band_hashes,
     bands_and_rows,
     choose_multipliers_32,
     hash_functions,
     match_probability,
-    ngram_hashes,
-    signature,
-    signature_32,
 )
+from tokenmill.data.dedup.minhash_kernels import NUMBER, band_hashes, ngram_hashes, signature
 from tokenmill.data.dedup.signatures import SignatureFile
 from tokenmill.data.dedup.tables import read_table
 from tokenmill.data.document import Document
@@ -246,7 +242,7 @@ def test_32_bit_minhash_kernel_matches_a_plain_python_implementation(size: int) 
     ngrams = np.empty(size - 1, np.uint64)
     ngram_hashes(words, 2, 0, ngrams)
     minima = [min((a * x + (x >> 32)) % 2**32 for x in ngrams.tolist()) for a in multipliers.tolist()]
-    assert signature_32(words, 2, multipliers).tolist() == minima
+    assert signature(words, 2, multipliers, None).tolist() == minima
 
 
 def test_each_32_bit_band_of_a_single_ngram_determines_all_64_bits_of_its_hash() -> None:
@@ -255,7 +251,7 @@ def test_each_32_bit_band_of_a_single_ngram_determines_all_64_bits_of_its_hash()
     words = Lexicon().words("The quick brown fox jumps").normal_hashes
     ngrams = np.empty(1, np.uint64)
     ngram_hashes(words, 5, 0, ngrams)
-    minima = signature_32(words, 5, multipliers).tolist()
+    minima = signature(words, 5, multipliers, None).tolist()
     for (a, first), (b, second) in itertools.pairwise(zip(multipliers.tolist(), minima, strict=True)):
         low = (first - second) * pow(a - b, -1, 2**32) % 2**32
         high = (first - a * low) % 2**32
@@ -274,7 +270,7 @@ def test_32_bit_bands_of_short_and_long_texts_match_as_often_as_theory_predicts(
         0, 2**64, (num_pairs, num_common + 2 * num_own), np.uint64
     ):
         texts = (words[:-num_own], words[num_own:])
-        left, right = (band_hashes(signature_32(text, 1, multipliers), CONFIG.num_bands) for text in texts)
+        left, right = (band_hashes(signature(text, 1, multipliers, None), CONFIG.num_bands) for text in texts)
         num_matches += int((left == right).any())
     expected = match_probability(num_common / (num_common + 2 * num_own), CONFIG)
     assert abs(num_matches / num_pairs - expected) <= 4 * math.sqrt(expected * (1 - expected) / num_pairs)

@@ -12,8 +12,8 @@ band become a pair of duplicates, which has the probability ``1 - (1 - J ** rows
 
 ``run_together`` does the first three jobs in the memory of one *gang*, a job whose tasks run at the same time
 and communicate. ``run_index`` stores band hashes as an index, against which a later corpus is deduplicated.
-Recipes name all these jobs through this module, so it imports those that it does not define. The decorators
-``compiled`` and ``compiled_lean`` mark Numba kernels.
+Recipes name all these jobs through this module, so it imports those that it does not define. The Numba
+kernels that compute the hashes are in ``minhash_kernels``.
 
 Broder 1997, "On the resemblance and containment of documents"; Leskovec et al., "Mining of Massive Datasets",
 section 3.4; settings of Penedo et al. 2024, arXiv 2406.17557, section 3.4.
@@ -32,10 +32,11 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
-from tokenmill.data.dedup.compared import compared_words, num_unspaced
+from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
+from tokenmill.data.dedup.minhash_kernels import Hashes32, hash_bands, hash_prose, is_prose
 from tokenmill.data.dedup.order import PriorityConfig, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
 from tokenmill.data.dedup.signing import sign_pieces
@@ -46,10 +47,8 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_files.headers import strip_licence_header
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table
-from tokenmill.data.words.hashes import BLANKS, Bytes, Hashes, Ints
-from tokenmill.data.words.table import normals_of
-from tokenmill.native import compiled, compiled_inline, compiled_lean, optional
-from tokenmill.native.arrays import copy_into
+from tokenmill.data.words.hashes import BLANKS, Hashes
+from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
@@ -69,16 +68,11 @@ __all__ = [
     "run_together",
 ]
 _UINT64_MASK = (1 << 64) - 1
-NUMBER = np.uint64(0xB89E6875B980C644)
-"""The hash of the word "0", to which every number is normalised unless numbers are distinguished."""
-_NGRAMS_PER_PASS = 2048
-"""Number of n-grams that are hashed at a time. So many hashes stay in the processor's fastest cache."""
 _MIN_ROWS_FOR_32_BITS = 4
 """Bands of fewer rows use 64-bit functions, since long texts can agree in a few 32-bit minima by chance."""
 _HASH_BITS: tuple[Literal[32, 64], ...] = (32, 64)
 _LANGUAGE_COLUMNS = ("language", "metadata")
 """The columns of ``DocumentColumns.metadata`` that may name a document's language."""
-Hashes32 = NDArray[np.uint32]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -216,7 +210,7 @@ class MinHasher:
         if len(words) == 0:
             return False
         n = min(self._config.ngram_words, len(words))  # a shorter text is a single n-gram
-        row[:] = _hash_bands(words, n, self._functions, self.num_bands)
+        row[:] = hash_bands(words, n, self._functions, self.num_bands)
         return True
 
     def _hash_words(self, document: Document) -> Hashes:
@@ -230,7 +224,7 @@ class MinHasher:
             document = Document(id=document.id, text=text, metadata=document.metadata)
         words = compared_words(document, numbers=False)
         has_whole_ngram = len(words) >= self._config.ngram_words
-        if has_whole_ngram and (self._config.numbers_alike or _is_prose(words)):
+        if has_whole_ngram and (self._config.numbers_alike or is_prose(words)):
             return words
         return compared_words(document, numbers=True)
 
@@ -242,7 +236,7 @@ class MinHasher:
         if self._config.skip_licence_headers:  # only `hash` strips the headers
             return np.zeros(len(documents), np.bool_)
         n = self._config.ngram_words
-        is_hashed = _hash_prose(texts.data, texts.ends, folding_table(), BLANKS, n, self._functions, out)
+        is_hashed = hash_prose(texts.data, texts.ends, folding_table(), BLANKS, n, self._functions, out)
         if type(documents) is DocumentColumns and documents.metadata.keys().isdisjoint(_LANGUAGE_COLUMNS):
             return is_hashed
         for index, document in enumerate(documents):
@@ -281,160 +275,6 @@ def choose_multipliers_32(config: SignaturesConfig) -> Hashes32:
     multipliers[0::2] &= np.uint32(0xFFFFFFFE)
     multipliers[1::2] |= np.uint32(1)
     return multipliers
-
-
-@compiled
-def _hash_bands(words: Hashes, n: int, functions: Rows, num_bands: int) -> Hashes:
-    """Return the band hashes of a text that has at least n words.
-
-    ``functions`` has a row of multipliers and, for 64-bit functions, a second row of offsets.
-    """
-    if len(functions) == 1:
-        return band_hashes(signature_32(words, n, functions[0].astype(np.uint32)), num_bands)
-    return band_hashes(signature(words, n, functions[0], functions[1]), num_bands)
-
-
-@compiled
-def signature(words: Hashes, n: int, multipliers: Hashes, offsets: Hashes) -> Hashes:
-    """Return the smallest n-gram hash under each hash function. ``words`` has at least n word hashes."""
-    minima = np.full(len(multipliers), np.uint64(0xFFFFFFFFFFFFFFFF), np.uint64)
-    num_ngrams = len(words) - n + 1
-    buffer = np.empty(min(num_ngrams, _NGRAMS_PER_PASS), np.uint64)
-    for first in range(0, num_ngrams, _NGRAMS_PER_PASS):
-        ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
-        ngram_hashes(words, n, first, ngrams)
-        lower_minima(minima, ngrams, multipliers, offsets)
-    return minima
-
-
-@compiled
-def signature_32(words: Hashes, n: int, multipliers: Hashes32) -> Hashes32:
-    """Return the smallest n-gram hash under each function of ``choose_multipliers_32``, like ``signature``.
-
-    A vector holds twice as many of these functions, and AVX2 has no multiplication of 64-bit numbers.
-    """
-    minima = np.full(len(multipliers), np.uint32(0xFFFFFFFF), np.uint32)
-    num_ngrams = len(words) - n + 1
-    buffer = np.empty(min(num_ngrams, _NGRAMS_PER_PASS), np.uint64)
-    for first in range(0, num_ngrams, _NGRAMS_PER_PASS):
-        ngrams = buffer[: min(_NGRAMS_PER_PASS, num_ngrams - first)]
-        ngram_hashes(words, n, first, ngrams)
-        _lower_minima_32(minima, ngrams, multipliers)
-    return minima
-
-
-@compiled_lean
-def ngram_hashes(words: Hashes, n: int, first: int, values: Hashes) -> None:
-    """Fill ``values`` with the hashes of consecutive word n-grams, starting at word ``first``.
-
-    A hash starts as n, and takes in each word by an xor, a multiplication by a large odd constant and an
-    xorshift. A last round spreads the bits evenly.
-    """
-    for index in range(len(values)):
-        values[index] = n
-    for offset in range(n):  # the inner loop goes over the n-grams, so that it is vectorised
-        shifted = words[first + offset :]
-        for index in range(len(values)):
-            value = (values[index] ^ shifted[index]) * np.uint64(0x9FB21C651E98DF25)
-            values[index] = value ^ (value >> np.uint64(32))
-    for index in range(len(values)):
-        value = values[index]
-        value = (value ^ (value >> np.uint64(29))) * np.uint64(0xBF58476D1CE4E5B9)
-        values[index] = value ^ (value >> np.uint64(32))
-
-
-@compiled_lean
-def lower_minima(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes) -> None:
-    """Lower the minimum of each hash function ``a x + b`` to its smallest result for ``values``.
-
-    The inner loop goes over the functions, so that it is vectorised however short the text is. It takes four
-    values at a time, which share the loads and the store. A repeated last value changes no minimum.
-    """
-    last = len(values) - 1
-    for start in range(0, len(values), 4):
-        x0 = values[start]
-        x1 = values[min(start + 1, last)]
-        x2 = values[min(start + 2, last)]
-        x3 = values[min(start + 3, last)]
-        for function in range(len(minima)):
-            a = multipliers[function]
-            b = offsets[function]
-            minima[function] = min(minima[function], a * x0 + b, a * x1 + b, a * x2 + b, a * x3 + b)
-
-
-@compiled_lean
-def _lower_minima_32(minima: Hashes32, values: Hashes, multipliers: Hashes32) -> None:
-    """Lower the minimum of each 32-bit hash function, in the same way as ``lower_minima``."""
-    last = len(values) - 1
-    for start in range(0, len(values), 4):
-        x0 = values[start]
-        x1 = values[min(start + 1, last)]
-        x2 = values[min(start + 2, last)]
-        x3 = values[min(start + 3, last)]
-        for function in range(len(minima)):
-            a = multipliers[function]
-            smallest = min(_hash_32(a, x0), _hash_32(a, x1), _hash_32(a, x2), _hash_32(a, x3))
-            minima[function] = min(minima[function], smallest)
-
-
-@compiled_inline
-def _hash_32(multiplier: np.uint32, value: np.uint64) -> np.uint32:
-    """Apply a 32-bit hash function. Without the cast of each step, Numba would compute in 64 bits."""
-    product = np.uint32(multiplier * np.uint32(value))
-    return np.uint32(product + np.uint32(value >> np.uint64(32)))
-
-
-@compiled
-def band_hashes(minima: Hashes | Hashes32, num_bands: int) -> Hashes:
-    """Return one 64-bit hash for each band of a signature, mixed as in ``ngram_hashes``."""
-    rows_per_band = len(minima) // num_bands
-    hashes = np.empty(num_bands, np.uint64)
-    for band in range(num_bands):
-        value = np.uint64(0x243F6A8885A308D3)
-        for index in range(band * rows_per_band, (band + 1) * rows_per_band):
-            value = (value ^ minima[index]) * np.uint64(0x9FB21C651E98DF25)
-            value ^= value >> np.uint64(32)
-        hashes[band] = value
-    return hashes
-
-
-@compiled_lean
-def _is_prose(words: Hashes) -> bool:
-    """Whether fewer than one word in ten is a number."""
-    num_numbers = 0
-    for word in words:
-        if word == NUMBER:
-            num_numbers += 1
-    return num_numbers * 10 < len(words)
-
-
-@compiled
-def _hash_prose(
-    data: Bytes, ends: NDArray[np.int64], folding: Ints, blanks: Bytes, n: int, functions: Rows, out: Rows
-) -> NDArray[np.bool_]:
-    """Write the band hashes of those texts that are ordinary prose, and return a mask of these texts.
-
-    Args:
-        data: all texts in UTF-8, one after the other.
-        ends: the offset in ``data`` at which each text ends.
-        folding: a lookup table that normalises characters, for example to lower case.
-        blanks: a lookup table of the bytes that can begin whitespace.
-        n: the number of words in an n-gram.
-        functions: the hash functions, as ``_hash_bands`` takes them.
-        out: gets the band hashes, [texts, bands].
-    """
-    is_hashed = np.zeros(len(ends), np.bool_)
-    start = 0
-    for index in range(len(ends)):
-        text = data[start : ends[index]]
-        start = ends[index]
-        if num_unspaced(text):  # it has characters of a script without spaces, such as Chinese
-            continue
-        words, could_normalise = normals_of(text, folding, blanks)
-        if could_normalise and len(words) >= n and _is_prose(words):
-            copy_into(out[index], _hash_bands(words, n, functions, out.shape[1]))
-            is_hashed[index] = True
-    return is_hashed
 
 
 def bands_and_rows(config: SignaturesConfig) -> tuple[int, int]:
