@@ -176,3 +176,33 @@ def test_first_path_option_reruns_when_changed_and_applies_to_another_runs_outpu
 def test_invalid_path_option_is_rejected(tmp_path, options, words):
     with pytest.raises(ConfigError, match=words):
         list_input(f"{tmp_path}{options}")
+
+
+@pytest.mark.parametrize(
+    ("command", "path", "given"),
+    [
+        ("plan", "caf\udce9.jsonl", ""),
+        ("run", "caf\udce9.jsonl", ""),
+        ("run", "caf\udce9.jsonl", "caf\udce9.jsonl"),
+        ("run", "caf\udce9/rows.jsonl", "*/*.jsonl"),
+    ],
+    ids=["plan", "folder", "named file", "glob"],
+)
+def test_input_path_that_is_not_utf8_is_refused_before_the_run_starts(command, path, given, tmp_path):
+    file = tmp_path / "data" / path
+    file.parent.mkdir(parents=True)
+    file.write_text('{"text": "a"}\n')
+    result = read(tmp_path / "data" / given, tmp_path / "run", command)
+    assert result.exit_code != 0
+    assert "is not UTF-8" in result.output
+    assert "data/caf\\xe9" in result.output
+    assert "fix: rename" in result.output
+    assert not (tmp_path / "run").exists()
+
+
+def test_error_shows_the_first_paths_that_are_not_utf8_and_counts_the_others(tmp_path):
+    for name in ["café", *(f"{number}\udcff" for number in range(5))]:
+        (tmp_path / name).touch()
+    with pytest.raises(InputError) as caught:
+        list_input(str(tmp_path))
+    assert caught.value.where == f"{tmp_path}/0\\xff, {tmp_path}/1\\xff, {tmp_path}/2\\xff, and 2 more"

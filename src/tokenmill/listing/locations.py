@@ -13,6 +13,7 @@ sample is queried, and the others get the sample's mean size. Readers correct fo
 import hashlib
 import logging
 import os
+import re
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -53,13 +54,15 @@ def list_input(text: str) -> list[FileInfo]:
 
     Raises:
         ConfigError: an option is wrong.
-        InputError: a dump or a data set is unknown or access is denied, or a paths file lists missing files.
+        InputError: a dump or a data set is unknown or access is denied, a paths file lists missing files, or
+            a file's path is not UTF-8.
         NetworkError: a server does not answer.
     """
     cache = listings()
     if text in cache:
         return cache[text]
     files = sorted(map(_with_version, _list_by_kind(text)), key=lambda file: file.url)
+    _check_utf8(files)
     if not all(file.has_ranges for file in files):
         _log.warning(
             "%s: the server does not support range requests, so every shard downloads its file from the "
@@ -69,6 +72,22 @@ def list_input(text: str) -> list[FileInfo]:
         )
     cache[text] = files
     return files
+
+
+def _check_utf8(files: Sequence[FileInfo]) -> None:
+    """Refuse paths that are not valid UTF-8, since a job's plan and the ids of documents cannot hold them."""
+    # Python represents the invalid bytes of a path by these surrogates.
+    invalid_urls = [file.url for file in files if re.search("[\udc80-\udcff]", file.url)]
+    if not invalid_urls:
+        return
+    shown = [os.fsencode(url).decode(errors="backslashreplace") for url in invalid_urls[:_MAX_SHOWN]]
+    if len(invalid_urls) > _MAX_SHOWN:
+        shown.append(f"and {len(invalid_urls) - _MAX_SHOWN:,} more")
+    raise InputError(
+        "the name of an input file or of its folder is not UTF-8",
+        where=", ".join(shown),
+        fix="rename the file or folder; for many Latin-1 names: convmv -r -f latin1 -t utf8 --notest FOLDER",
+    )
 
 
 def current_file(url: str) -> FileInfo | None:

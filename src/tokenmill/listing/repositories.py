@@ -64,7 +64,7 @@ def list_repositories(location: str) -> list[FileInfo]:
     """Return the checkouts, source trees, archives and row files at a local path or glob.
 
     Raises:
-        InputError: a folder cannot be read, or its path is not UTF-8, which a plan cannot hold.
+        InputError: a folder cannot be read.
     """
     path = str(storage.local_path(location))
     finder = _Finder()
@@ -77,10 +77,6 @@ def list_repositories(location: str) -> list[FileInfo]:
     except OSError as error:
         where = str(error.filename)
         raise InputError("a folder cannot be read", where=where, fix="check its permissions") from error
-    # Python represents the bytes of a path that are not valid UTF-8 by these surrogates.
-    if invalid_path := next((file.url for file in files if re.search("[\udc80-\udcff]", file.url)), ""):
-        shown = os.fsencode(invalid_path).decode(errors="backslashreplace")
-        raise InputError("the path of a repository is not UTF-8", where=shown, fix="rename it")
 
     is_single_entry = entries == [os.path.normpath(path)]
     if is_single_entry:
