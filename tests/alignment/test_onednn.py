@@ -3,12 +3,15 @@
 import os
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import torch
+from tools.lib.alignment_jobs import metrics_of, run_job
 
-from tokenmill.alignment import onednn
+from tokenmill.alignment import onednn, session
 from tokenmill.kernels.checking.fast_paths import turned_off
+from tokenmill.models.presets import preset
 from tokenmill.parallel.linear import OwnMatmuls, linear
 
 pytestmark = pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch lacks oneDNN")
@@ -49,6 +52,38 @@ def test_onednn_is_not_called_while_its_fast_path_is_off(monkeypatch):
     monkeypatch.setattr(onednn, "_multiply_transposed", None)
     with turned_off(["cpu_kernels"]):
         torch.testing.assert_close(compute_all(onednn.OneDnnMatmuls(), 5), compute_all(OwnMatmuls(), 5))
+
+
+@pytest.mark.skipif(not hasattr(torch.ops.mkldnn, "_linear_pointwise"), reason="torch lacks the operator")
+@pytest.mark.parametrize(
+    ("options", "has_onednn_layers"),
+    # LoRA replaces every linear layer of a block by a frozen one, which keeps MKL even without an adapter.
+    [({}, True), ({"lora": {"rank": 2, "layers": ["query", "value"]}}, False)],
+    ids=["full", "lora"],
+)
+def test_sft_has_the_same_losses_with_and_without_onednn(
+    options, has_onednn_layers, small, tmp_path, monkeypatch
+):
+    num_steps = 3
+    config = {"num_steps": num_steps, "batch_size": 4, "learning_rate": 0.01, "heldout_examples": 0}
+    config |= {"check_general_ability": False, "check_first_step": False, **options}
+    monkeypatch.setattr(onednn, "_CACHE_LIMITS", {})  # they would stay in the environment of later tests
+
+    def train(*, uses_onednn):
+        monkeypatch.setattr(session, "suits_onednn", lambda *_: uses_onednn)
+        operator = torch.ops.mkldnn._linear_pointwise
+        with mock.patch.object(torch.ops.mkldnn, "_linear_pointwise", wraps=operator) as spy:
+            outputs = run_job("sft", config, tmp_path / str(uses_onednn), **small["conversations"])
+        assert spy.called == (uses_onednn and has_onednn_layers)
+        return [(record["loss"], record["gradient_norm"]) for record in metrics_of(outputs)]
+
+    expected = train(uses_onednn=False)
+    assert len(expected) == num_steps
+    # The libraries differ in the order of their sums. Two orders of n terms differ by at most n * eps times
+    # the sum of the terms' sizes. We allow that for the model's widest layer, once for each step.
+    rtol = num_steps * preset("test", 320).intermediate_size * torch.finfo(torch.float32).eps
+    actual = train(uses_onednn=True)
+    torch.testing.assert_close(actual, expected, rtol=rtol, atol=0)
 
 
 @pytest.mark.slow
