@@ -63,6 +63,7 @@ def test_changes_shell_is_true_for_assignments_and_source_but_not_command_prefix
     [
         ("run own-model --minutes 10 -o a", "run own-model -o a --minutes 0.02 --max-heldout-documents 2"),
         ("run sft --gpus 8", "run sft --gpus 8 --dry-run"),
+        ("run llama-8b --gpus 8 --smoke-test", "run llama-8b --gpus 8 --smoke-test"),
         ("serve a --gpus 1", "serve a --gpus 1 --dry-run"),
         ("run sft --help", "run sft --help"),
         ("plan sft --gpus 8", "plan sft --gpus 8"),

@@ -12,7 +12,11 @@ __all__ = ["changes_shell", "list_guide", "read_commands", "read_files", "shrink
 
 _REAL_RUN = r"tokenmill run (?!.*--(dry-run|help))"
 _SHRINKING = (
-    (r"tokenmill (run|doctor|evaluate|serve) (?!.*--dry-run).*--gpus", ["--dry-run"], "it needs GPUs"),
+    (
+        r"tokenmill (run|doctor|evaluate|serve) (?!.*--(dry-run|smoke-test)).*--gpus",
+        ["--dry-run"],
+        "it needs GPUs",
+    ),
     (r"tokenmill doctor (?!.*--site).*--gpus", ["--site mine"], "even its dry run counts the local GPUs"),
     (r"tokenmill doctor (?!.*--dry-run)", ["--gpus-per-node 0"], "the cluster only pretends to have GPUs"),
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
