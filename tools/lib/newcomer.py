@@ -18,6 +18,9 @@ __all__ = ["Newcomer"]
 _KEPT = ("PIP_", "SSL_CERT_", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "OMP_NUM_THREADS")
 """Beginnings of the caller's variables that stay: the way to a package index, and the limit on threads."""
 _STOP_SECONDS = 90
+_CLUSTER_SIZE = "--nodes 2 --gpus 8 --memory 1048576"
+"""The size that the cluster pretends to have. Even a dry run refuses a job that is larger than a node, so a
+node has the memory, in megabytes, that the guide's recipes ask for with eight GPUs."""
 
 
 class Newcomer:
@@ -90,7 +93,7 @@ class Newcomer:
         self.take_files()
         self.variables |= {"SLURM_CONF": f"{self.work}/cluster/etc/slurm.conf", "GLOO_SOCKET_IFNAME": "lo"}
         try:
-            self.prepare('python local_cluster/start --folder "$PWD/cluster" --nodes 2 --gpus 8')
+            self.prepare(f'python local_cluster/start --folder "$PWD/cluster" {_CLUSTER_SIZE}')
             yield
         finally:
             self.prepare('python local_cluster/stop --folder "$PWD/cluster" --purge')
