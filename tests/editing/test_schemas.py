@@ -46,6 +46,11 @@ def test_recipe_schema_has_the_same_top_level_sections_as_the_loader():
     assert set(schemas.load_schema("recipe")["properties"]) == sections, "see tools/lib/reference/schemas.py"
 
 
+def test_recipe_schema_has_a_default_for_every_job_key_except_the_entry():
+    keys = schemas.load_schema("recipe")["definitions"]["Job"]["properties"]
+    assert [name for name, key in keys.items() if "default" not in key] == ["entry"]
+
+
 @pytest.mark.parametrize("name", schemas.SCHEMAS)
 @pytest.mark.not_quick
 def test_schema_command_prints_valid_json_schema_and_suggests_a_name_after_a_typo(name):

@@ -142,7 +142,8 @@ def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> N
         keys[key]["doNotSuggest"] = True
     # The loader replaces a list by one source before it builds the job.
     description = keys["inputs"]["description"].removesuffix(".") + "; for documents also a list of these."
-    keys["inputs"] = builder.build(Mapping[str, str | tuple[str, ...]]) | {"description": description}
+    keys["inputs"]["description"] = description
+    _give_class(job, "inputs", builder.build(Mapping[str, str | tuple[str, ...]]))
     old = _find_old_names(entries)
     message = "Expected an entry of tokenmill, or the dotted name of your own function."
     custom = {"type": "string", "pattern": r"^(?!tokenmill\.).+\..+", "patternErrorMessage": message}
