@@ -22,15 +22,33 @@ Results = dict[str, dict[str, Any]]
 MIN_SUCCEEDED_SHARE = 0.8
 """Of a whole manual's commands of tokenmill, skipped ones included. Failing twice proves nothing."""
 _SUCCEEDED = "succeeded on both sides"
-_PROGRAMS = ("sh", "bash", "env", "cat", "flock", "head", "ln", "ls", "md5sum", "mkdir", "seq", "tail", "wc")
-"""With the fake SLURM these are all programs on PATH, so that none of a real scheduler is found."""
+_PROGRAMS = (
+    "sh",
+    "bash",
+    "env",
+    "cat",
+    "flock",
+    "gzip",
+    "head",
+    "ln",
+    "ls",
+    "md5sum",
+    "mkdir",
+    "seq",
+    "tail",
+    "wc",
+)
+"""With the fake SLURM these are all programs on PATH, so that none of a real scheduler is found.
+
+They include the programs of the manuals' maps, since even a dry run refuses a missing program.
+"""
 _KEPT_VARIABLES = ("PYTHONPATH", "OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "LD_LIBRARY_PATH", "NUMBA_")
 _JOB_HASH = re.compile(r"(?<=-)[0-9a-f]{10}\b")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Correction:
-    """A difference that is allowed, since the release's result was wrong or unsafe."""
+    """An allowed difference: the release's result was wrong or unsafe, or a schema accepts more files."""
 
     releases: tuple[str, ...]
     command: str
@@ -39,12 +57,34 @@ class Correction:
     reason: str
 
 
+_WIDENED_SCHEMA_KEYS = {
+    "BenchmarksConfig.properties.trained_prompt.$ref": "The option takes null as well as a boolean.",
+    "GenerativeConfig.properties.trained_prompt.$ref": "The option takes null as well as a boolean.",
+    "DpoConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
+    "OfflineConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
+    "OnPolicyConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
+    "RewardModelConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
+    "Job.properties.inputs.additionalProperties.type": "An input takes a list of sources as well as one.",
+    "Job.required": "A job that extends another job needs no entry. Every other job still needs one.",
+    "ModelOptions": "Its only entry now has ReferenceConfig, with the same options and nf4_experts.",
+}
+"""The reason for each key that the recipe schema's definitions have lost by accepting more recipes."""
+
 CORRECTIONS = (
     Correction(
         releases=("0.5",),
         command="read runs/tiny-dpo/",
         difference="tuning.heldout.metric=accuracy is lost",
         reason="The accuracy could rise for a ruined model, so the metric is now the model's own preference.",
+    ),
+    *(
+        Correction(
+            releases=("0.6", "0.7"),
+            command="tokenmill schema recipe",
+            difference=f"definitions.{key} is lost",
+            reason=reason,
+        )
+        for key, reason in _WIDENED_SCHEMA_KEYS.items()
     ),
 )
 
