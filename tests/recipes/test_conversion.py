@@ -14,8 +14,8 @@ from tokenmill.alignment.preparing.encoding import read_unweighted
 from tokenmill.cli import app
 from tokenmill.cli.parsing.other_commands import translate_command
 from tokenmill.config import yaml_values
+from tokenmill.data.batch_encoder import _find_appended_ids
 from tokenmill.data.readers import Account
-from tokenmill.data.tokenize import _find_appended_ids
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.listing.locations import list_input
 from tokenmill.recipes import load_recipe

@@ -30,12 +30,12 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document, read_frames
 from tokenmill.data.heldout import choose_heldout
+from tokenmill.data.loss_spans import label_mask
 from tokenmill.data.readers import ReaderConfig, account_of, number_documents, read_again
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     count_broken,
     encode_documents,
-    label_mask,
     load_document_tokenizer,
 )
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError

@@ -5,8 +5,7 @@ documents ──► run_train ──► tokenizer/tokenizer.json ◄── run_i
                   ├──► train/NNNNN.tokens
                   └──► heldout/NNNNN.tokens      chosen by a hash of the document's id
 
-Text is encoded with the fast ``gigatoken`` library where possible, and otherwise with the slower
-``tokenizers``. Each shard compares the two encoders on a sample of its first documents.
+``batch_encoder`` encodes the texts, and ``loss_spans`` marks the tokens that count in the loss.
 """
 
 import contextlib
@@ -21,17 +20,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill.config.values import added, check_range
+from tokenmill.data.batch_encoder import BatchEncoder
 from tokenmill.data.batches import cut_batches
-from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input, encode_repositories
+from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field, list_file_indices
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
-from tokenmill.data.packed_texts import PackedTexts
+from tokenmill.data.loss_spans import label_mask
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
-from tokenmill.data.text.html_detection import is_html
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.data.vocabulary.tokenizer_training import (
     TrainTokenizerConfig,
@@ -46,7 +45,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens import files
-from tokenmill.tokens.engine import Encoded, may_have_huge_word
+from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
@@ -67,14 +66,6 @@ __all__ = [
 FILE_NAME = TOKENIZER_NAME
 _MIN_KERNEL_BYTES = 100_000_000
 """A job with less input would lose more time by importing Numba than the kernels save."""
-_CHECKED_TEXTS = 32
-_CHECKED_CHARACTERS = 4000
-_FULLY_CHECKED_BYTES = 200_000_000
-"""Shard size from which the two encoders are compared on ``_CHECKED_CHARACTERS`` per text.
-
-Smaller shards, except the first, compare shorter prefixes. Otherwise a job of many small shards would spend
-much of its time in the slow encoder.
-"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -386,7 +377,7 @@ def _encode_batches(
     task: Task, config: TokenizeConfig, tokenizer: Tokenizer, batches: Iterator[Sequence[Document]]
 ) -> Iterator[tuple[Sequence[Document], Encoded]]:
     """Yield each batch's valid documents with their token ids, and report the encoders at the end."""
-    encoder = _BatchEncoder(task, config, tokenizer)
+    encoder = BatchEncoder(task, tokenizer, config.repositories, append_end_token=config.append_end_token)
     batches = without_heldout_copies(batches, config.heldout_share, task)
     results = DocumentGuard(task, "tokenizer").batches(batches, encoder.encode)
     encoded_batches = ((valid, encoded) for _, (valid, encoded) in results if valid)
@@ -394,196 +385,7 @@ def _encode_batches(
         yield from group_for_minimum(encoded_batches, config.batch_documents)
     else:
         yield from encoded_batches
-    _report_encoders(task, tokenizer, encoder.num_bytes, encoder.num_slow_bytes)
-
-
-class _BatchEncoder:
-    """Encodes the batches of one stream of documents, and counts the bytes of their text."""
-
-    def __init__(self, task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> None:
-        self._task = task
-        self._tokenizer = tokenizer
-        self._layout = config.repositories
-        self._end = [tokenizer.end_id] if config.append_end_token else _find_appended_ids(tokenizer)
-        self._num_checked = 0
-        self._checked_characters = _choose_checked_characters(task)
-        self.num_bytes = 0
-        self.num_slow_bytes = 0
-
-    def encode(self, batch: Sequence[Document]) -> tuple[Sequence[Document], Encoded]:
-        """Return the documents whose text is valid Unicode, and their ids."""
-        tokenizer = self._tokenizer
-        texts = list_field(batch, "text")
-        encoded = self._encode_packed(texts) if isinstance(texts, PackedTexts) else None
-        if encoded is not None:
-            return batch, encoded
-        valid, utf8, errors = _encode_utf8(batch)
-        texts = list_field(valid, "text")
-        if texts and self._num_checked < _CHECKED_TEXTS:
-            self._check(texts)
-        slow_before = tokenizer.num_slow_bytes
-        if self._layout:
-            ids = encode_repositories(valid, self._layout, tokenizer).between((), self._end)
-        else:
-            ids = tokenizer.encode_flat(texts, utf8=utf8, end=self._end)
-        ids = ids.between(tokenizer.special.begin, ())
-        # Update the counts last, since the guard repeats a batch that fails and would count it twice.
-        if num_pages := _count_raw_pages(valid, utf8):
-            self._task.counters.add("html_documents", num_pages)
-        if not self._layout and not all(utf8):  # an empty file of a repository still has its name
-            self._task.counters.add("empty_text_documents", utf8.count(b""))
-        self.num_bytes += sum(map(len, utf8))
-        self.num_slow_bytes += tokenizer.num_slow_bytes - slow_before
-        for error in errors:
-            self._task.log.warning("broken: %s", error)
-            self._task.counters.add("broken/lone_surrogate", 1)
-        return valid, ids
-
-    def _encode_packed(self, texts: PackedTexts) -> Encoded | None:
-        """Return the ids of texts that the reader has left in UTF-8, or None if they must be decoded."""
-        # deferred: the module needs Numba, which a small job does not
-        from tokenmill.data.joined_texts import join_texts
-
-        if self._num_checked < _CHECKED_TEXTS:
-            self._check(texts)
-        sizes = texts.sizes
-        if may_have_huge_word(sizes.max()):
-            return None
-        joined = join_texts(texts)
-        if any(is_html(texts[index]) for index in joined.with_tags):
-            return None  # counting raw pages needs the documents' metadata
-        encoded = self._tokenizer.encode_joined(joined.utf8, joined.rare_utf8, self._end)
-        if encoded is None:
-            return None
-        encoded = encoded.between(self._tokenizer.special.begin, ())
-        if not sizes.all():
-            self._task.counters.add("empty_text_documents", int(np.count_nonzero(sizes == 0)))
-        self.num_bytes += int(sizes.sum())
-        return encoded
-
-    def _check(self, texts: Sequence[str]) -> None:
-        """Compare the two encoders on some of the texts, until ``_CHECKED_TEXTS`` have been checked.
-
-        With small input files, the sample is spread over several batches.
-        """
-        num_missing = _CHECKED_TEXTS - self._num_checked
-        stride = max(1, len(texts) // num_missing)
-        sample = [text[: self._checked_characters] for text in texts[::stride][:num_missing]]
-        num_different = self._tokenizer.check(sample)
-        self._task.counters.add("encoder/checked_texts", len(sample))
-        self._task.counters.add("encoder/different_texts", num_different)
-        if num_different or not self._num_checked:
-            _warn_about_encoder(self._tokenizer, self._task)
-        self._num_checked += len(sample)
-
-
-def _choose_checked_characters(task: Task) -> int:
-    """Return how many characters of each sampled text are compared between the two encoders."""
-    num_bytes = sum(piece.end - piece.start for pieces in task.shard.inputs.values() for piece in pieces)
-    if task.shard.index == 0 or num_bytes >= _FULLY_CHECKED_BYTES:
-        return _CHECKED_CHARACTERS
-    return max(_CHECKED_CHARACTERS // 10, _CHECKED_CHARACTERS * num_bytes // _FULLY_CHECKED_BYTES)
-
-
-def _report_encoders(task: Task, tokenizer: Tokenizer, num_bytes: int, num_slow_bytes: int) -> None:
-    # The difference can be negative: a repository's layout adds file names, which ``num_bytes`` does not
-    # count.
-    num_fast_bytes = max(0, num_bytes - num_slow_bytes) if tokenizer.encoder == "gigatoken" else 0
-    rows = [("gigatoken", num_fast_bytes), ("tokenizers", num_bytes - num_fast_bytes)]
-    task.counters.merge({f"encoder/{name}_bytes": count for name, count in rows})
-    task.report.bars("Text by encoder", unit="bytes", rows=rows)
-    task.counters.add("text_bytes", num_bytes)
-    task.counters.add(f"encoder/{tokenizer.encoder}_shards", 1)
-    task.report.bars("Encoder", unit="shards", rows=[(tokenizer.encoder, 1)])
-    task.log.info("%d bytes of text, encoded by %s", num_bytes, tokenizer.encoder)
-
-
-def _find_appended_ids(tokenizer: Tokenizer) -> list[int]:
-    """Return the ids that the post-processor of a tokenizer.json puts after a text."""
-    encoding = tokenizer.backend().encode("a", add_special_tokens=True)
-    # Count the special tokens at the end of an encoded sample text.
-    num_appended = sum(itertools.takewhile(bool, reversed(encoding.special_tokens_mask)))
-    return list(encoding.ids[len(encoding.ids) - num_appended :])
-
-
-def _count_raw_pages(batch: Sequence[Document], utf8: Sequence[bytes]) -> int:
-    """Count the documents that are raw HTML. Source files are exempt, since their markup is wanted."""
-    texts = list_field(batch, "text")
-    bracket = ord("<")  # the search for a byte is much faster than that for a character
-    with_tags = [index for index, data in enumerate(utf8) if not data[:1].isalnum() and bracket in data]
-    return sum(is_html(texts[index]) and "repository" not in batch[index].metadata for index in with_tags)
-
-
-def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
-    if tokenizer.ignored_options:
-        task.log.warning(
-            "the tokenizer.json sets %s, which is ignored; earlier releases applied it, so token shards "
-            "that they made with this tokenizer must be rebuilt in a new run folder",
-            tokenizer.ignored_options,
-        )
-    if tokenizer.encoder_note:
-        task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
-
-
-def _encode_utf8(batch: Sequence[Document]) -> tuple[Sequence[Document], list[bytes], list[str]]:
-    """Return the documents whose text can be encoded as UTF-8, those bytes, and the error messages."""
-    with contextlib.suppress(UnicodeEncodeError):
-        return batch, list(map(str.encode, list_field(batch, "text"))), []
-    valid = []
-    utf8 = []
-    errors = []
-    for document in batch:
-        try:
-            utf8.append(document.text.encode())
-            valid.append(document)
-        except UnicodeEncodeError as error:
-            errors.append(f"{document.id}: {error}")
-    return valid, utf8, errors
-
-
-def label_mask(
-    batch: Sequence[Document], encoded: Encoded, config: TokenizeConfig, tokenizer: Tokenizer
-) -> NDArray[np.bool_]:
-    """Return a mask of shape [num_tokens] that is True for the tokens that count in the loss.
-
-    A token counts if its last character is in a loss span. ``encoded`` includes begin and end tokens. An end
-    token counts if the text's last character does.
-
-    Raises:
-        FormatError: a document's loss spans are invalid.
-    """
-    parts = []
-    for index, document in enumerate(batch):
-        spans = document.metadata.get(config.loss_spans_key)
-        if spans is None:
-            parts.append(np.ones(len(encoded.text(index)), bool))
-            continue
-        in_span = _character_mask(spans, document, config.loss_spans_key)
-        last_characters = tokenizer.find_token_ends(document.text) - 1
-        begin_mask = np.zeros(len(encoded.text(index)) - len(last_characters) - 1, bool)
-        end_token_counts = bool(len(in_span)) and in_span[-1]
-        parts.append(np.concatenate([begin_mask, in_span[last_characters], [end_token_counts]]))
-    return np.concatenate(parts)
-
-
-def _character_mask(spans: object, document: Document, key: str) -> NDArray[np.bool_]:
-    """Return a mask that is True for each character of the text that is in a loss span."""
-    in_span = np.zeros(len(document.text), bool)
-    try:
-        pairs = np.array(spans, dtype=np.int64).reshape(-1, 2)
-    except (TypeError, ValueError):
-        pairs = np.array([[-1, -1]])  # an invalid span, so that the loop below raises
-    for start, end in pairs.tolist():
-        if not 0 <= start <= end <= len(in_span):
-            raise FormatError(
-                "a document's loss spans are invalid",
-                where=f"document {document.id}, metadata {key}",
-                expected=f"[[start, end], …] in characters within 0 … {len(in_span)}",
-                got=str(spans)[:200],
-                fix="write the spans as character offsets into the text that is tokenized",
-            )
-        in_span[start:end] = True
-    return in_span
+    encoder.report()
 
 
 def _open_account(task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> Account:
