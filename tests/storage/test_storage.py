@@ -66,6 +66,28 @@ def test_outputs_are_hashed_while_written(base: str) -> None:
         assert reader.read() == b"def"
 
 
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_output_that_is_kept_out_of_the_cache_has_all_its_bytes(base, monkeypatch, is_refused):
+    advised = []
+    advise = getattr(os, "posix_fadvise", None)
+
+    def record_advice(*arguments):
+        advised.append(arguments)
+        if is_refused:
+            raise OSError(errno.EINVAL, "not supported")
+        advise(*arguments)
+
+    monkeypatch.setattr(os, "posix_fadvise", record_advice, raising=False)
+    parts = [os.urandom(size) for size in (128, 5_000_001, 0, 1 << 17, 3_500_000)]
+    with storage.create(storage.join(base, "x.bin")) as file:
+        file.keep_out_of_cache()
+        assert [file.write(part) for part in parts] == list(map(len, parts))
+    data = b"".join(parts)
+    assert storage.read_bytes(file.url) == data
+    assert (file.num_bytes, file.sha256) == (len(data), hashlib.sha256(data).hexdigest())
+    assert len(advised) == (2 if advise and storage.is_local(base) else 0)
+
+
 def test_exception_while_writing_output_leaves_no_file(base: str) -> None:
     url = storage.join(base, "data", "x.bin")
 

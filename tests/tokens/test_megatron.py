@@ -74,8 +74,9 @@ def read_as_megatron_does(idx: Path, ids: Path) -> tuple[list[list[int]], np.dty
     ("vocab_size", "dtype"), [(300, np.uint16), (65_499, np.uint16), (65_500, np.int32), (100_000, np.int32)]
 )
 def test_megatron_export_is_readable_by_reference_reader(
-    tmp_path: Path, vocab_size: int, dtype: type
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, vocab_size: int, dtype: type
 ) -> None:
+    monkeypatch.setattr("tokenmill.tokens.megatron._BLOCK_TOKENS", 5)
     one = written(tmp_path / "one.tokens", DOCUMENTS, vocab_size)
     two = written(tmp_path / "two.tokens", [[vocab_size - 1]], vocab_size)
     files = exported(tmp_path / "job", [one, two])

@@ -215,6 +215,17 @@ def read_process_bytes(pid: int | str) -> int:
     return (resident - shared) * resource.getpagesize()
 
 
+def evict_from_page_cache(descriptor: int) -> None:
+    """Start writing a file's changed pages to its disk, and free its other cached pages (Linux only).
+
+    This does not wait for the disk, and loses no data: see POSIX_FADV_DONTNEED in posix_fadvise(2). It is
+    only advice, so a file system that refuses it causes no error.
+    """
+    if not IS_MACOS:
+        with contextlib.suppress(OSError):
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def read_shared_bytes(pid: int) -> int:
     """Return a process's resident shared memory, including mapped tmpfs files (Linux only)."""
     return 1024 * int(_read_field(f"/proc/{pid}/status", "RssShmem").removesuffix("kB") or 0)

@@ -31,6 +31,7 @@ import contextlib
 import functools
 import hashlib
 import io
+import itertools
 import json
 import os
 import threading
@@ -40,6 +41,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
+from tokenmill.base import system
 from tokenmill.errors import FormatError, MissingExtraError, StorageError
 from tokenmill.storage import confinement, local, lookup, paths, sharing
 from tokenmill.storage.names import FileInfo, FileRange, Upload
@@ -699,6 +701,8 @@ _WRITE_BYTES = 1 << 17
 
 Linux also puts larger writes into huge pages, which are slow to obtain in a virtual machine.
 """
+_EVICTED_BYTES = 1 << 22
+"""A file that is kept out of the page cache leaves it in steps of this size."""
 
 
 class OutputFile(io.RawIOBase):
@@ -714,6 +718,7 @@ class OutputFile(io.RawIOBase):
         self._replaces = replaces
         self.num_bytes = 0
         self._digest = hashlib.sha256()
+        self._is_cached = True
         with _storage_errors(url, "create a file"), contextlib.ExitStack() as on_failure:
             on_failure.callback(super().close)  # else the garbage collector would close a missing file
             if is_local(url):
@@ -734,6 +739,14 @@ class OutputFile(io.RawIOBase):
         """Return the number of bytes written so far."""
         return self.num_bytes
 
+    def keep_out_of_cache(self) -> None:
+        """Evict the bytes of a local file from the page cache while it is written.
+
+        This suits a large file that no job reads. The disk then works while the task computes, and a few
+        pages are reused, where otherwise the file would displace the inputs of other tasks.
+        """
+        self._is_cached = not is_local(self.url)
+
     def write(self, data: Any) -> int:
         """Append bytes.
 
@@ -745,13 +758,21 @@ class OutputFile(io.RawIOBase):
         parts: Iterable[Any] = [data]
         if size > _WRITE_BYTES and view.c_contiguous and is_local(self.url):
             flat = view.cast("B")
-            parts = (flat[start : start + _WRITE_BYTES] for start in range(0, size, _WRITE_BYTES))
+            # Cut at multiples of the file offset, since Linux then needs fewer and larger pages.
+            cuts = range(_WRITE_BYTES - self.num_bytes % _WRITE_BYTES, size, _WRITE_BYTES)
+            parts = (flat[start:end] for start, end in itertools.pairwise([0, *cuts, size]))
         with _storage_errors(self.url, "write a file"):
             for part in parts:
                 self._file.write(part)
                 self._digest.update(part)
-        self.num_bytes += size
+                self._advance(memoryview(part).nbytes)
         return size
+
+    def _advance(self, num_bytes: int) -> None:
+        """Count written bytes, and evict the file if they complete a step of ``_EVICTED_BYTES``."""
+        self.num_bytes += num_bytes
+        if not self._is_cached and self.num_bytes % _EVICTED_BYTES < num_bytes:
+            system.evict_from_page_cache(self._file.fileno())
 
     def show(self, *, durable: bool = False) -> None:
         """Flush the written bytes so that readers see them, and fsync them if ``durable``.

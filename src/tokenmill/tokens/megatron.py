@@ -83,9 +83,12 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
     dtype_code = 8 if fits_uint16 else 4  # Megatron's codes for uint16 and int32
     dtype = np.dtype(MEGATRON_TYPES[dtype_code])
     with task.output(f"{config.port}/{task.shard_name}.bin") as file:
+        file.keep_out_of_cache()
         for shard in shards:
             for start in range(0, shard.num_tokens, _BLOCK_TOKENS):
-                file.write(shard.read(start, start + _BLOCK_TOKENS).astype(dtype, copy=False).data)
+                # Map a local shard anew for each block, or all its pages would count as the task's memory.
+                source = TokenShard(shard.url) if storage.is_local(shard.url) else shard
+                file.write(source.read(start, start + _BLOCK_TOKENS).astype(dtype, copy=False).data)
     lengths = np.concatenate(
         [np.zeros(0, np.int64), *(np.diff(shard.ends.astype(np.int64), prepend=0) for shard in shards)]
     )
