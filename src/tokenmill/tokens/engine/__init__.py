@@ -14,7 +14,7 @@ import json
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,8 @@ The normalization tables of ``tokenizers`` are older than these marks.
 _BLOCK_CHARACTERS = 1 << 20
 """Number of characters that are checked at a time. Each takes four bytes."""
 _LETTERS = re.compile(r"[^\W\d_]*+")
+_PART_BYTES = 1 << 17
+"""The encoder is faster if a call's text and ids leave room for its tables in the processor's cache."""
 _MAX_CACHE_BYTES = 256 << 20
 """Memory growth at which the encoder is recreated: a quarter of what a tokenizing job requests."""
 _MIN_CACHE_BYTES = 64 << 20
@@ -199,6 +201,17 @@ def has_huge_word(*texts: str) -> bool:
             if is_one_word and text.count(text[start], start, end) < end - start:  # not one repeated letter
                 return True
     return False
+
+
+def _cut_after_separators(utf8: bytes) -> Iterator[bytes]:
+    """Cut joined texts into parts of about ``_PART_BYTES``. The parts end where texts do."""
+    separator = SEPARATOR.encode()
+    start = 0
+    while (found := utf8.find(separator, start + _PART_BYTES, -1)) >= 0:
+        end = found + len(separator)
+        yield utf8[start:end]
+        start = end
+    yield utf8[start:]
 
 
 def _make_encoder(translated_json: bytes) -> Any:
@@ -367,7 +380,7 @@ class FastEngine:
         return self._encode_separated(SEPARATOR.encode().join([*utf8, b""]), end)
 
     def _encode_separated(self, utf8: bytes, end: Sequence[int]) -> Encoded:
-        ids = self._encode_text(utf8)
+        ids = np.concatenate(list(map(self._encode_text, _cut_after_separators(utf8))))
         is_separator = ids == self._translation.separator_id
         separator_indices = np.flatnonzero(is_separator)
         if len(end) == 1:  # the usual case needs no copy
