@@ -4,6 +4,7 @@ import pytest
 
 from tokenmill.data.joined_texts import join_texts
 from tokenmill.data.packed_texts import pack_texts
+from tokenmill.data.text.html_detection import is_html
 from tokenmill.tokens.engine import is_fast_safe
 from tokenmill.tokens.engine.translation import SEPARATOR
 
@@ -20,6 +21,13 @@ def test_only_texts_of_safe_characters_are_left_out_of_the_rare_texts():
     assert joined.rare_utf8.decode() == "".join(text for text in texts if text[-1] not in common)
 
 
-def test_texts_with_a_tag_are_listed_unless_they_begin_with_a_letter():
-    texts = ["<p>", "", "A <p>", "\ufeff <html>", "No tag", "z<p>", " " * 90 + "<p>"]
+def test_texts_with_a_tag_are_listed_unless_their_first_character_rules_out_html():
+    texts = ["<p>", "", "A <p>", "\ufeff <html>", "No tag", "z<p>", " " * 90 + "<p>", "“<p>", "1<p>"]
     assert join_texts(pack_texts(texts)).with_tags == [0, 3, 6]
+
+
+def test_every_text_that_is_html_is_listed():
+    texts = [chr(code) + "<html>" for code in (*range(0x3100), 0xFEFF)]
+    pages = {index for index, text in enumerate(texts) if is_html(text)}
+    assert len(pages) > 20
+    assert pages <= set(join_texts(pack_texts(texts)).with_tags)

@@ -509,7 +509,7 @@ def test_large_job_that_keeps_texts_in_utf8_writes_the_same_shards_and_counters(
     tmp_path, documents, monkeypatch, odd_text
 ):
     tokenizer_file = trained(tmp_path / "tokenizer", documents)
-    rows = [{"id": f"d{index}", "text": f"“{text}”\n" * 30} for index, text in enumerate(texts(800))]
+    rows = [{"id": f"d{index}", "text": f"“{text}”\n" * 70} for index, text in enumerate(texts(800))]
     rows[750]["text"] = odd_text
     path = tmp_path / "rows.jsonl"
     lines = [json.dumps(row, ensure_ascii=not index % 2) for index, row in enumerate(rows)]

@@ -21,7 +21,7 @@ Batch = list[Document]
 MAX_BATCH_DOCUMENTS = 1024
 MAX_BATCH_BYTES = 1 << 18
 """A batch ends once it has reached this size, so that it stays in the processor's cache."""
-MAX_PACKED_BYTES = 5 * MAX_BATCH_BYTES
+MAX_PACKED_BYTES = 11 * MAX_BATCH_BYTES
 """Texts that stay in UTF-8 need so little work that the fixed cost of a batch matters more than the cache."""
 _PAGE_FACTOR = 4
 """Batches of undecoded pages may be this many times larger than ``MAX_BATCH_BYTES``.

@@ -11,9 +11,10 @@ import orjson
 
 from tokenmill.data.document import add_layout, build_layout_metadata
 from tokenmill.data.document_columns import DocumentColumns
+from tokenmill.data.formats.flat_lines import needs_escape
 from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
 from tokenmill.native import compiled_inline, compiled_lean
-from tokenmill.native.arrays import copy_into
+from tokenmill.native.arrays import append_to
 
 __all__: list[str] = []
 
@@ -70,7 +71,7 @@ def _measure_escaped(data: Bytes, starts: Offsets, ends: Offsets) -> int:
     for row in range(len(ends)):
         text = data[starts[row] : ends[row]]
         for index in range(len(text)):  # without branches, so that it is vectorised
-            size += 1 + (_MAX_ESCAPE_BYTES - 1) * _needs_escape(text[index])
+            size += 1 + (_MAX_ESCAPE_BYTES - 1) * needs_escape(text[index])
     return size
 
 
@@ -81,15 +82,15 @@ def _join_lines(
     """Write a line for each text and its three values of ``_dump_in_lines``, and return the total size."""
     size = 0
     for row in range(len(ends)):
-        size = _append(_BEFORE_ID, output, size)
+        size = append_to(output, size, _BEFORE_ID)
         size = _append_value(values, value_ends, 3 * row, output, size)
-        size = _append(_BEFORE_METADATA, output, size)
+        size = append_to(output, size, _BEFORE_METADATA)
         size = _append_value(values, value_ends, 3 * row + 1, output, size)
-        size = _append(_BEFORE_TEXT, output, size)
+        size = append_to(output, size, _BEFORE_TEXT)
         size = _append_escaped(data[starts[row] : ends[row]], output, size)
-        size = _append(_BEFORE_URL, output, size)
+        size = append_to(output, size, _BEFORE_URL)
         size = _append_value(values, value_ends, 3 * row + 2, output, size)
-        size = _append(_AFTER_URL, output, size)
+        size = append_to(output, size, _AFTER_URL)
     return size
 
 
@@ -97,26 +98,15 @@ def _join_lines(
 def _append_value(values: Bytes, value_ends: Offsets, index: int, output: Bytes, size: int) -> int:
     """Append a line of ``_dump_in_lines`` without its first and its last character."""
     line_start = value_ends[index - 1] + 1 if index else 0
-    return _append(values[line_start + 1 : value_ends[index] - 1], output, size)
-
-
-@compiled_inline
-def _append(data: Bytes, output: Bytes, size: int) -> int:
-    copy_into(output[size:], data)
-    return size + len(data)
-
-
-@compiled_inline
-def _needs_escape(byte: np.uint8) -> bool:
-    return bool((byte < 0x20) | (byte == 0x22) | (byte == 0x5C))  # control characters, quote and backslash
+    return append_to(output, size, values[line_start + 1 : value_ends[index] - 1])
 
 
 @compiled_lean
 def _append_escaped(text: Bytes, output: Bytes, size: int) -> int:
     for index in range(len(text)):
         byte = text[index]
-        if _needs_escape(byte):
-            size = _append(_ESCAPES[byte, : _ESCAPE_SIZES[byte]], output, size)
+        if needs_escape(byte):
+            size = append_to(output, size, _ESCAPES[byte, : _ESCAPE_SIZES[byte]])
         else:
             output[np.uint64(size)] = byte
             size += 1

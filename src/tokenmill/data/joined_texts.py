@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
 from tokenmill.native import compiled_inline, compiled_lean
+from tokenmill.native.arrays import append_to
 from tokenmill.tokens.engine.translation import SEPARATOR
 
 __all__: list[str] = []
@@ -26,7 +27,7 @@ class JoinedTexts(NamedTuple):
     rare_utf8: bytes
     """The texts that have other characters than Latin-1 and the punctuation from U+2000 to U+203F."""
     with_tags: list[int]
-    """The indices of the texts that may be HTML, since they have a ``<`` and begin with no letter."""
+    """The indices of the texts that may be HTML, judging by a ``<`` and by their first character."""
 
 
 def join_texts(texts: PackedTexts) -> JoinedTexts:
@@ -48,20 +49,25 @@ def _join(
     rare_size = 0
     for row in range(len(ends)):
         text = data[starts[row] : ends[row]]
-        joined_size = _append(text, joined, joined_size)
-        joined_size = _append(_SEPARATOR_BYTES, joined, joined_size)
+        joined_size = append_to(joined, joined_size, text)
+        joined_size = append_to(joined, joined_size, _SEPARATOR_BYTES)
         is_rare, has_bracket = _examine(text)
         if is_rare:
-            rare_size = _append(text, rare, rare_size)
-        has_tags[row] = has_bracket and not ord("a") <= (text[0] | 0x20) <= ord("z")
+            rare_size = append_to(rare, rare_size, text)
+        has_tags[row] = has_bracket and _may_begin_page(text)
     return rare_size
 
 
 @compiled_inline
-def _append(source: Bytes, target: Bytes, size: int) -> int:
-    for index in range(len(source)):
-        target[np.uint64(size + index)] = source[np.uint64(index)]
-    return size + len(source)
+def _may_begin_page(text: Bytes) -> bool:
+    """Return whether a text's first character may be ``<`` or whitespace.
+
+    Only the commonest other characters are ruled out: visible ASCII, and the dashes and quotes from U+2010 to
+    U+201F.
+    """
+    if text[0] == 0xE2:
+        return not (text[1] == 0x80 and 0x90 <= text[2] <= 0x9F)
+    return bool(text[0] == _OPENING_BRACKET or not ord("!") <= text[0] <= ord("~"))
 
 
 @compiled_inline

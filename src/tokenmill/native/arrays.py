@@ -20,3 +20,10 @@ def copy_into(target: NDArray[Any], source: NDArray[Any]) -> None:
         raise IndexError("the source of a copy is longer than its target")
     for index in range(len(source)):
         target[index] = source[index]
+
+
+@compiled_inline
+def append_to(target: NDArray[Any], size: int, source: NDArray[Any]) -> int:
+    """Copy a vector after the first ``size`` items of another vector, and return the new size."""
+    copy_into(target[size:], source)
+    return size + len(source)

@@ -3,18 +3,24 @@
 import json
 import random
 
+import numpy as np
 import orjson
 import pytest
 
-from tokenmill.data.formats import jsonl
-from tokenmill.data.formats.flat_lines import parse_flat_lines
+from tokenmill.data.formats import flat_lines, jsonl
 from tokenmill.data.formats.lines import LineBatch
+from tokenmill.data.formats.packed_lines import PackedLines, pack_line
 from tokenmill.data.formats.record_batches import find_columns
 from tokenmill.errors import FormatError
 
 CHARACTERS = [*map(chr, range(0x80)), *"\x80é\u07ff\u0800€\ud7ff\ue000\uffff\U00010000😀\U0010ffff"]
 CELLS = ["", 'a",\\', "é", 0, -1.5e300, 1 << 70, None, True, False]
 GOOD_LINE = b'{"id":"a\\"b", "text" : "\\ud83d\\uDE00 \\u00e9\\n\\/\xc3\xa9","n":-1.5e3}\n'
+
+
+def parse_flat_lines(lines, text_key):
+    """Parse lines that need not end in a line feed, so that the kernel cannot rely on one."""
+    return flat_lines.parse_flat_lines(PackedLines(lines, np.array([len(line) for line in lines])), text_key)
 
 
 @pytest.mark.parametrize("keys", [("text",), ("id", "text", 'n"'), ("text", "n")])
@@ -51,9 +57,11 @@ def test_damaged_line_is_refused_unless_orjson_reads_the_same_values():
 
 @pytest.mark.parametrize("special", [b'"', b"\\x", b"\x1f", b"\n"])
 def test_invalid_byte_is_found_at_every_offset_of_a_long_text(special):
-    for offset in range(100):
-        line = b'{"text":"' + b"a" * offset + special + b"a" * (100 - offset) + b'"}'
-        assert parse_flat_lines([b'{"text":"a"}'] * 8 + [line], "text") is None
+    for offset in range(300):
+        line = b'{"text":"' + b"a" * offset + special + b"a" * (300 - offset) + b'"}'
+        others = [b'{"text":"a"}'] * 20
+        assert parse_flat_lines([*others, line], "text") is None
+        assert parse_flat_lines([*others, line, *others], "text") is None
 
 
 @pytest.mark.parametrize(
@@ -69,11 +77,11 @@ def test_line_that_is_not_flat_is_left_to_the_other_parser(line):
 
 def test_long_lines_are_joined_and_passed_on_before_the_error_of_a_damaged_file():
     def read_damaged():
-        for number in range(7):
-            yield LineBatch([number * 200_000], [b"a" * 200_000])
+        for number in range(15):
+            yield LineBatch([number * 200_000], pack_line([b"a" * 200_000]))
         raise FormatError("the file is damaged", where="a file")
 
     batches = jsonl._join_small_batches(read_damaged())
-    assert [len(next(batches).lines), len(next(batches).lines)] == [6, 1]
+    assert [len(next(batches).lines), len(next(batches).lines)] == [14, 1]
     with pytest.raises(FormatError):
         next(batches)

@@ -11,6 +11,8 @@ import pytest
 from tokenmill.data.document import to_line
 from tokenmill.data.document_columns import DocumentColumns, list_field, list_file_indices
 from tokenmill.data.formats import columns, jsonl, lines, record_batches
+from tokenmill.data.formats.flat_lines import parse_flat_lines
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.readers import Account, ReaderConfig, read_batches, read_documents, read_lazily
 from tokenmill.data.rows import find_whole_piece
 from tokenmill.data.text.plain import encode_plain_forms
@@ -55,9 +57,10 @@ def read(path, config, mode):
     return found, account.broken, account.skipped, account.noted
 
 
-def read_in_batches(path, config, mode):
+def read_in_batches(path, config, mode, parse_flat_lines=None):
     """Return the result of ``read``, but from batches of five, and without the running count."""
     account = Account(keeps_rows=lambda: mode != "none", returns_table=lambda: mode == "whole")
+    account.parse_flat_lines = parse_flat_lines
     found = []
     for batch in read_batches([find_whole_piece(str(path))], config, account, max_documents=5):
         assert type(batch) is list
@@ -95,7 +98,33 @@ def test_columnar_batch_reading_gives_the_same_documents_as_reading_row_by_row(
         documents, *counts = one_by_one
         expected = ([document[:2] for document in documents], *counts)
         assert read_in_batches(path, *options) == expected, (rows, options)
+        assert read_in_batches(path, *options, parse_flat_lines) == expected, (rows, options)
     assert min(verdicts.count(True), verdicts.count(False)) > 30
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "a.arrow"])
+@pytest.mark.parametrize("kind", [pa.string(), pa.large_string()], ids=str)
+def test_valid_texts_of_a_table_stay_packed_and_others_are_read_as_usual(tmp_path, name, kind):
+    cells = [f"é😀 {number}\0".encode() * (number % 5) for number in range(4000)]
+    cells[:1024] = [b""] * 1024
+    cells[2100] = None
+    cells[2101:2103] = [b"half of \xc3", b"\xa9 and the rest"]
+    texts = pa.array(cells, pa.binary() if kind == pa.string() else pa.large_binary()).view(kind)
+    table = pa.table({"n": range(4000), "text": texts})
+    if name == "a.parquet":
+        pq.write_table(table, tmp_path / name)
+    else:  # the reader cuts its one record batch into slices
+        with pa.ipc.new_file(str(tmp_path / name), table.schema) as writer:
+            writer.write_table(table)
+
+    def read_all(account):
+        batches = list(read_lazily([find_whole_piece(str(tmp_path / name))], ReaderConfig(), account))
+        lines = [to_line(document) for batch in batches for document in batch]
+        num_packed = sum(len(batch) for batch in batches if type(list_field(batch, "text")) is PackedTexts)
+        return num_packed, lines, account.broken, account.skipped, account.noted
+
+    _, *expected = read_all(Account())
+    assert read_all(Account(parse_flat_lines=parse_flat_lines)) == (4000 - 1024, *expected)
 
 
 def test_uniform_rows_stay_columns_and_keep_their_order_around_broken_lines(tmp_path, monkeypatch):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from tokenmill.data.document import Document
+from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.text.encodings import guess_file_encoding
 from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
@@ -144,7 +145,7 @@ class Account:
     """Whether folders named ``column=value`` give columns to the rows of their files."""
     has_text_cells: Callable[[], bool] = field(default=lambda: True, kw_only=True)
     """False in a job that an earlier release started. Rows are then handled by ``earlier_rows``."""
-    parse_flat_lines: Callable[[list[bytes], str], Sequence[object] | None] | None = field(
+    parse_flat_lines: Callable[[PackedLines, str], Sequence[object] | None] | None = field(
         default=None, kw_only=True
     )
     """The function ``flat_lines.parse_flat_lines``, in a job that can use its texts without decoding them."""
@@ -194,6 +195,11 @@ class Account:
     progress: ReadProgress | None = None
     """Reports the progress of reading."""
     _replaced: _Replaced = field(default_factory=_Replaced)
+
+    @property
+    def packs_texts(self) -> bool:
+        """True if the job can use texts without decoding them, so readers may give it ``PackedTexts``."""
+        return self.parse_flat_lines is not None
 
     def skip(self, reason: str, count: int = 1) -> None:
         """Count records that are not wanted."""

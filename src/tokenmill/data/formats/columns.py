@@ -25,6 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from typing import Any, BinaryIO, cast
 
+import numpy as np
 import orjson
 
 from tokenmill import storage
@@ -34,6 +35,7 @@ from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.declared_types import describe_columns
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.record_batches import build_uniform, count_each, count_uniform, is_uniform
+from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.listing.file_columns import load_columns
@@ -375,7 +377,8 @@ def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[Read
     """Yield the documents of a batch, whose first row has the number ``row``."""
     names = number_names(batch.schema.names) if source.account.reads_whole_files() else batch.schema.names
     text_key = source.config.text_key
-    raw_texts = _read_long_texts(batch.column(names.index(text_key)), source) if text_key in names else []
+    may_be_raw = text_key in names and not source.account.packs_texts
+    raw_texts = _read_long_texts(batch.column(names.index(text_key)), source) if may_be_raw else []
     columns = _convert_columns(batch, names, len(raw_texts), source)
     # The rows may be written out again. In a job of an earlier release, only ``returns_table`` counts.
     if source.returns_table or (source.keeps_rows and source.account.has_text_cells()):
@@ -399,16 +402,18 @@ def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[Read
 
 def _convert_columns(
     batch: Any, names: Sequence[str], num_raw_texts: int, source: ReadContext
-) -> list[list[Any]]:
-    """Convert the columns of a batch to JSON values.
+) -> list[Sequence[Any]]:
+    """Convert the columns of a batch to JSON values, or the texts to ``PackedTexts`` if the job wants that.
 
     If ``num_raw_texts`` is not 0, the texts stay undecoded, and their column holds empty strings instead.
     """
     text_key = source.config.text_key
-    columns: list[list[Any]] = []
+    columns: list[Sequence[Any]] = []
     for name, column in zip(names, batch.columns, strict=True):
         if num_raw_texts and name == text_key:
             columns.append([""] * num_raw_texts)
+        elif name == text_key and source.account.packs_texts and _has_valid_strings(column):
+            columns.append(_pack_strings(column))
         else:
             is_text = name in (text_key, text_key.partition(".")[0])
             columns.append(_convert_column(column, source.repair if is_text else None, source.repair))
@@ -416,7 +421,7 @@ def _convert_columns(
 
 
 def _prepare_for_writing(
-    batch: Any, names: Sequence[str], columns: list[list[Any]], source: ReadContext
+    batch: Any, names: Sequence[str], columns: list[Sequence[Any]], source: ReadContext
 ) -> ReadContext:
     """Return a context whose layout has the batch's column types, for rows that will be written again.
 
@@ -454,21 +459,41 @@ def _read_long_texts(column: Any, source: ReadContext) -> list[bytes]:
 
     Decoding is skipped only for long, valid texts in a job that returns the user's table.
     """
+    max_bytes = source.config.max_line_bytes
+    if not source.returns_table or not _MIN_UNDECODED_BYTES * len(column) <= column.nbytes <= max_bytes:
+        return []
+    if not _has_valid_strings(column):
+        return []
     arrow = optional("pyarrow", "reading tables")
-    binary = {arrow.string(): arrow.binary(), arrow.large_string(): arrow.large_binary()}
-    is_text = column.type in list(binary)  # not all types have a hash
-    if not source.returns_table or not is_text or column.null_count:
-        return []
-    if not _MIN_UNDECODED_BYTES * len(column) <= column.nbytes <= source.config.max_line_bytes:
-        return []
-    try:
-        column.validate(full=True)
-    except _list_arrow_errors():  # ``_convert_column`` repairs and counts them
-        return []
-    texts = list(column.view(binary[column.type]).to_pylist())
+    binary = arrow.binary() if column.type == arrow.string() else arrow.large_binary()
+    texts = list(column.view(binary).to_pylist())
     if source.may_have_conversations and any(text.startswith(b"[") for text in texts):
         return []
     return texts
+
+
+def _has_valid_strings(column: Any) -> bool:
+    """Return whether a column has only strings in valid UTF-8, which need no ``_convert_column``."""
+    types = optional("pyarrow", "reading tables").types
+    is_text = types.is_string(column.type) or types.is_large_string(column.type)
+    if not is_text or not len(column) or column.null_count:
+        return False
+    try:
+        column.validate(full=True)
+    except _list_arrow_errors():
+        return False
+    return True
+
+
+def _pack_strings(column: Any) -> PackedTexts:
+    """Return the texts of a column that ``_has_valid_strings``, without copying them."""
+    is_large = optional("pyarrow", "reading tables").types.is_large_string(column.type)
+    _, offset_buffer, data = column.buffers()
+    # A column may be a slice of its buffers, which then begins at ``column.offset``.
+    end = column.offset + len(column) + 1
+    stored = np.frombuffer(offset_buffer, np.int64 if is_large else np.int32, end)
+    offsets = stored[column.offset :].astype(np.int64)
+    return PackedTexts(np.frombuffer(data or b"", np.uint8), offsets[1:], offsets[:-1])
 
 
 def _build_row_by_row(columns: Columns, positions: range, source: ReadContext) -> Iterator[Document]:
@@ -507,14 +532,14 @@ def _describe_type(kind: Any) -> Any:
     return "binary" if types.is_fixed_size_binary(kind) or types.is_binary_view(kind) else str(kind)
 
 
-def _may_be_inexact(declared: str, values: list[Any]) -> bool:
+def _may_be_inexact(declared: str, values: Sequence[Any]) -> bool:
     """Return whether a column needs ``_keep_exact``, which is slow."""
     if "binary" in declared:
         return True
     return ("float" in declared or "double" in declared) and _has_infinity(values)
 
 
-def _list_nan_columns(layout: RowLayout, columns: Sequence[list[Any]]) -> tuple[str, ...]:
+def _list_nan_columns(layout: RowLayout, columns: Sequence[Sequence[Any]]) -> tuple[str, ...]:
     """Return the names of the columns that have a NaN, at any depth of nesting."""
     return tuple(
         name
@@ -544,7 +569,7 @@ def _has_infinity(values: Collection[Any]) -> bool:
     return any(_has_infinity(value.values() if isinstance(value, dict) else value) for value in containers)
 
 
-def _keep_column_exact(column: Any, values: list[Any], has_maps: bool) -> list[Any]:
+def _keep_column_exact(column: Any, values: Sequence[Any], has_maps: bool) -> Sequence[Any]:
     """Apply ``_keep_exact`` to a column.
 
     With ``has_maps``, the items of Arrow maps, which are tuples, are kept exact too. Earlier releases left

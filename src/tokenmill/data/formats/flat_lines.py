@@ -10,11 +10,12 @@ faults.
 import numpy as np
 import orjson
 
+from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.record_batches import MIN_RECORDS, FlatRecords
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts, pack_texts
 from tokenmill.data.text.utf8 import is_plain_utf8
 from tokenmill.native import compiled_inline, compiled_lean
-from tokenmill.native.arrays import copy_into
+from tokenmill.native.arrays import append_to
 
 __all__: list[str] = []
 
@@ -25,8 +26,8 @@ _COLON = ord(":")
 _OPENING_BRACE = ord("{")
 _CLOSING_BRACE = ord("}")
 _LETTER_U = ord("u")
-_STRIDE = 32
-"""The number of bytes of a string that are examined at once."""
+_STRIDE = 128
+"""The number of bytes of a string that are examined at once. It must fit into a byte."""
 _INVALID = -1
 """The offset that a kernel returns for text that it does not accept."""
 _UNESCAPED = np.zeros(256, np.uint8)
@@ -40,7 +41,7 @@ _IS_IN_LITERAL = np.zeros(256, np.bool_)
 _IS_IN_LITERAL[list(b"0123456789+-.Eetruefalsenull")] = True
 
 
-def parse_flat_lines(lines: list[bytes], text_key: str) -> FlatRecords | None:
+def parse_flat_lines(lines: PackedLines, text_key: str) -> FlatRecords | None:
     """Return the records of the lines, or None unless all are flat and have a string under ``text_key``."""
     if len(lines) < MIN_RECORDS:
         return None
@@ -50,17 +51,17 @@ def parse_flat_lines(lines: list[bytes], text_key: str) -> FlatRecords | None:
         return None
 
 
-def _parse_columns(lines: list[bytes], text_key: str) -> FlatRecords | None:
+def _parse_columns(lines: PackedLines, text_key: str) -> FlatRecords | None:
     first = orjson.loads(lines[0])
     if type(first) is not dict or type(first.get(text_key)) is not str:
         return None
     if not {dict, list}.isdisjoint(map(type, first.values())):
         return None
-    data = b"".join(lines)
+    data = lines.data
     if not is_plain_utf8(data):
         return None
     keys = pack_texts([orjson.dumps(key) for key in first])
-    ends = np.fromiter(map(len, lines), np.int64, len(lines)).cumsum()
+    ends = lines.sizes.cumsum()
     texts = np.empty(len(data), np.uint8)
     cells = np.empty(len(data), np.uint8)
     text_index = list(first).index(text_key)
@@ -97,6 +98,7 @@ def _scan_lines(
     cell_size = 0
     for row in range(len(ends)):
         line = data[start : ends[row]]
+        rest = data[start:]  # the search for the end of a short text is faster if it may look beyond the line
         start = ends[row]
         pos = 0
         for index in range(len(key_ends)):
@@ -106,7 +108,7 @@ def _scan_lines(
             if pos == _INVALID or pos == len(line):
                 return _INVALID
             if index == text_index:
-                pos, text_size = _unescape(line, pos, texts, text_size)
+                pos, text_size = _unescape(rest, pos, texts, text_size)
             else:
                 pos, cell_size = _copy_value(line, pos, cells, cell_size)
         if _skip_symbol(line, pos, _CLOSING_BRACE) != len(line):
@@ -118,7 +120,7 @@ def _scan_lines(
 @compiled_inline
 def _skip_symbol(line: Bytes, pos: int, symbol: int) -> int:
     """Return the offset after a symbol and the whitespace around it. An invalid offset stays invalid."""
-    if pos == _INVALID:
+    if pos == _INVALID or pos > len(line):
         return _INVALID
     pos = _skip_whitespace(line, pos)
     if pos == len(line) or line[pos] != symbol:
@@ -158,36 +160,34 @@ def _copy_value(line: Bytes, start: int, cells: Bytes, size: int) -> tuple[int, 
             end += 1
     if end == start or end >= len(line):
         return _INVALID, size
-    copy_into(cells[size:], line[start:end])
-    size += end - start
+    size = append_to(cells, size, line[start:end])
     cells[size] = _COMMA
     return end, size + 1
 
 
 @compiled_lean
-def _unescape(line: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]:
+def _unescape(data: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]:
     """Append the content of a JSON string to ``texts``. Return the offset after it, and the new size."""
-    if line[pos] != _QUOTE:
+    if data[pos] != _QUOTE:
         return _INVALID, size
     pos += 1
-    while pos < len(line):
-        plain_end = _find_special(line, pos)
-        if plain_end == len(line):
+    while pos < len(data):
+        plain_end = _find_special(data, pos)
+        if plain_end == len(data):
             break
-        copy_into(texts[size:], line[pos:plain_end])
-        size += plain_end - pos
-        byte = line[plain_end]
+        size = append_to(texts, size, data[pos:plain_end])
+        byte = data[plain_end]
         pos = plain_end + 1
         if byte == _QUOTE:
             return pos, size
-        if byte != _BACKSLASH or pos == len(line):
+        if byte != _BACKSLASH or pos == len(data):
             break
-        if _UNESCAPED[line[pos]]:
-            texts[size] = _UNESCAPED[line[pos]]
+        if _UNESCAPED[data[pos]]:
+            texts[size] = _UNESCAPED[data[pos]]
             size += 1
             pos += 1
         else:
-            code, pos = _read_code_point(line, pos - 1)
+            code, pos = _read_code_point(data, pos - 1)
             if code < 0:
                 break
             size += _encode(code, texts[size:])
@@ -195,46 +195,48 @@ def _unescape(line: Bytes, pos: int, texts: Bytes, size: int) -> tuple[int, int]
 
 
 @compiled_inline
-def _find_special(line: Bytes, pos: int) -> int:
-    """Return the offset of the next quote, backslash or control character, or else the end of the line."""
-    while pos + _STRIDE <= len(line):
+def _find_special(data: Bytes, pos: int) -> int:
+    """Return the offset of the next quote, backslash or control character, or else the end of the data."""
+    while pos + _STRIDE <= len(data):
         # Without branches, and with unsigned indices, this loop compiles to vector instructions.
-        has_special = False
+        first = np.uint8(_STRIDE)
         for offset in range(_STRIDE):
-            has_special |= _is_special(line[np.uint64(pos + offset)])
-        if has_special:
-            break
-        pos += _STRIDE
-    while pos < len(line) and not _is_special(line[np.uint64(pos)]):
+            is_special = needs_escape(data[np.uint64(pos + offset)])
+            first = min(first, np.uint8(offset) if is_special else np.uint8(_STRIDE))
+        pos += int(first)
+        if first < _STRIDE:
+            return pos
+    while pos < len(data) and not needs_escape(data[np.uint64(pos)]):
         pos += 1
     return pos
 
 
 @compiled_inline
-def _is_special(byte: int) -> bool:
+def needs_escape(byte: int) -> bool:
+    """Return whether a byte must be escaped in a JSON string."""
     return (byte < 0x20) | (byte == _QUOTE) | (byte == _BACKSLASH)
 
 
 @compiled_lean
-def _read_code_point(line: Bytes, pos: int) -> tuple[int, int]:
+def _read_code_point(data: Bytes, pos: int) -> tuple[int, int]:
     """Return the code point of an escape or a surrogate pair, negative if invalid, and its end offset."""
-    code = _read_code_unit(line, pos)
+    code = _read_code_unit(data, pos)
     if code < 0xD800 or code > 0xDFFF:
         return code, pos + 6
-    low = _read_code_unit(line, pos + 6)
+    low = _read_code_unit(data, pos + 6)
     if code > 0xDBFF or low < 0xDC00 or low > 0xDFFF:
         return -1, pos
     return 0x10000 + ((code - 0xD800) << 10) + (low - 0xDC00), pos + 12
 
 
 @compiled_inline
-def _read_code_unit(line: Bytes, pos: int) -> int:
+def _read_code_unit(data: Bytes, pos: int) -> int:
     r"""Return the number of an escape ``\uXXXX``, or a negative number if there is no such escape."""
-    if pos + 6 > len(line) or line[pos] != _BACKSLASH or line[pos + 1] != _LETTER_U:
+    if pos + 6 > len(data) or data[pos] != _BACKSLASH or data[pos + 1] != _LETTER_U:
         return -1
     code = 0
     for index in range(pos + 2, pos + 6):
-        code = code * 16 + _HEX_VALUES[line[index]]
+        code = code * 16 + _HEX_VALUES[data[index]]
     return code
 
 

@@ -18,10 +18,18 @@ from tokenmill.data.document import is_documents_file
 from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
-from tokenmill.data.formats.lines import Line, LineBatch, read_frame_lines, read_line_batches, stored_text
+from tokenmill.data.formats.lines import (
+    Line,
+    LineBatch,
+    concatenate_batches,
+    read_frame_lines,
+    read_line_batches,
+    stored_text,
+)
 from tokenmill.data.formats.metadata import has_huge_number
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.record_batches import (
+    FlatRecords,
     RecordBatch,
     build_uniform,
     count_uniform,
@@ -61,7 +69,7 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     # Do so before building documents, which removes keys from the records.
     column_names: dict[str, None] = {}
     for batch in batches:
-        for value in batch.values:
+        for value in _select_for_names(batch):
             if type(value) is dict and len(column_names) < _MAX_COLUMNS:
                 column_names |= dict.fromkeys(list_columns(value))
         documents = _build_documents(batch, source)
@@ -81,6 +89,16 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
             if source.is_first:
                 raise
             source.account.why_no_text = error
+
+
+def _select_for_names(batch: RecordBatch) -> Sequence[Any]:
+    """Return records that together have all column names of a batch.
+
+    Flat records have the same keys, and are slow to parse. Only their ``metadata`` can name further columns.
+    """
+    values = batch.values
+    has_equal_names = type(values) is FlatRecords and "metadata" not in values.columns
+    return [values[0]] if has_equal_names else values
 
 
 def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[ReadItem]:
@@ -106,7 +124,7 @@ def _check_columns(
     column_names: dict[str, None] = {}
     for batch in batches:
         peeked.append(batch)
-        for value in batch.values:
+        for value in _select_for_names(batch):
             column_names |= dict.fromkeys(list_columns(value) if type(value) is dict else ())
         num_bytes = batch.positions[-1] - peeked[0].positions[0]
         if not find_missing_key(column_names, source) or num_bytes > _MAX_PEEKED_BYTES:
@@ -225,25 +243,25 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
 
 def _join_small_batches(batches: Iterator[LineBatch]) -> Iterator[LineBatch]:
     """Join batches of long lines, since a few dozen texts in UTF-8 cost less than the Python around them."""
-    positions: list[int] = []
-    lines: list[bytes] = []
+    waiting: list[LineBatch] = []
+    num_lines = 0
     num_bytes = 0
     try:
         for batch in batches:
-            positions += batch.positions
-            lines += batch.lines
-            num_bytes += batch.positions[-1] - batch.positions[0] + len(batch.lines[-1])
-            if len(lines) >= MAX_BATCH_DOCUMENTS or num_bytes >= _JOINED_BYTES:
-                yield LineBatch(positions, lines)
-                positions = []
-                lines = []
+            waiting.append(batch)
+            num_lines += len(batch.lines)
+            num_bytes += sum(map(len, batch.lines.parts))
+            if num_lines >= MAX_BATCH_DOCUMENTS or num_bytes >= _JOINED_BYTES:
+                yield concatenate_batches(waiting)
+                waiting = []
+                num_lines = 0
                 num_bytes = 0
     except Exception:
-        if lines:  # a caller that tolerates a damaged file keeps the lines before the damage
-            yield LineBatch(positions, lines)
+        if waiting:  # a caller that tolerates a damaged file keeps the lines before the damage
+            yield concatenate_batches(waiting)
         raise
-    if lines:
-        yield LineBatch(positions, lines)
+    if waiting:
+        yield concatenate_batches(waiting)
 
 
 def _parse_until_error(lines: Iterator[bytes]) -> list[Any]:

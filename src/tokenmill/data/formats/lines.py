@@ -10,13 +10,14 @@ gap, and the partial line before it is discarded.
 import bisect
 import io
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO, NamedTuple
 
 from tokenmill import storage
 from tokenmill.data.document import FRAME_BYTES, is_documents_file, read_frame, read_frames
 from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, zstd_blocks
+from tokenmill.data.formats.packed_lines import PackedLines, concatenate_lines, find_lines, pack_line
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.formats.text_encoding import HEAD_BYTES, UTF8, TextForm, as_utf8, form_of, with_lf
 from tokenmill.errors import FormatError
@@ -28,10 +29,16 @@ Line = bytes | memoryview
 
 
 class LineBatch(NamedTuple):
-    """The lines of a block and their start offsets. A line may still end in its line feed."""
+    """The lines of a block and their start offsets. Each line ends in a line feed, even a file's last one."""
 
     positions: list[int]
-    lines: list[bytes]
+    lines: PackedLines
+
+
+def concatenate_batches(batches: Sequence[LineBatch]) -> LineBatch:
+    """Return the lines of several batches as one batch."""
+    positions = list(itertools.chain.from_iterable(batch.positions for batch in batches))
+    return LineBatch(positions, concatenate_lines([batch.lines for batch in batches]))
 
 
 def _unbatch(batches: Iterator[LineBatch]) -> Iterator[tuple[int, Line]]:
@@ -82,32 +89,30 @@ def _split_block(block: bytes, partial: "_PartialLine") -> Iterator[LineBatch]:
         completed = next(partial.line(), None)
         start = line_end + 1
 
-    text = io.BytesIO(block)
-    text.seek(start)
-    while lines := text.readlines(BLOCK_BYTES):
-        unfinished = b"" if lines[-1].endswith(b"\n") else lines.pop()
-        positions = list(itertools.accumulate(map(len, lines), initial=partial.position))
-        partial.position = positions.pop()  # the offset after the last complete line
-        if completed:  # as a batch of its own, that line would cost as much as hundreds of others
-            positions[:0] = completed.positions
-            lines[:0] = completed.lines
-            completed = None
-        if lines:
-            yield LineBatch(positions, lines)
-        if unfinished:
-            partial.add(unfinished)
+    last_end = block.rfind(b"\n") + 1
+    while start < last_end:
+        end = block.find(b"\n", min(start + BLOCK_BYTES, last_end) - 1) + 1
+        lines = find_lines(block[start:end])
+        positions = (lines.sizes.cumsum() - lines.sizes + partial.position).tolist()
+        partial.position += end - start
+        batch = LineBatch(positions, lines)
+        # As a batch of its own, the completed line would cost as much as hundreds of others.
+        yield concatenate_batches([completed, batch]) if completed else batch
+        completed = None
+        start = end
     if completed:
         yield completed
+    if start < len(block):
+        partial.add(block[start:])
 
 
 def _skip_long_lines(batch: LineBatch, max_bytes: int, on_long: Callable[[int], None]) -> Iterator[LineBatch]:
-    num_bytes = batch.positions[-1] + len(batch.lines[-1]) - batch.positions[0]
-    if num_bytes <= max_bytes or max(map(len, batch.lines)) <= max_bytes:
+    if batch.lines.sizes.max() - 1 <= max_bytes:
         yield batch
         return
     for position, line in zip(batch.positions, batch.lines, strict=True):
-        if len(line.removesuffix(b"\n")) <= max_bytes:
-            yield LineBatch([position], [line])
+        if len(line) - 1 <= max_bytes:
+            yield LineBatch([position], find_lines(line))
         else:
             on_long(position)
 
@@ -146,7 +151,7 @@ class _PartialLine:
         self.discard()
         self.position += 1  # for the line feed
         if not is_skipped:
-            yield LineBatch([position], [b"".join(parts)])
+            yield LineBatch([position], pack_line(parts))
 
     def discard(self) -> None:
         """Discard the line's bytes so far, and begin a new line after them."""
@@ -260,10 +265,12 @@ def read_line_batches(text: StoredText, file: BinaryIO, source: ReadContext) -> 
     starts_inside_line = piece.start > text.form.mark_bytes
     for positions, lines in _split(blocks, start, source, inside=starts_inside_line, end=piece.end):
         num_in_piece = bisect.bisect_left(positions, piece.end)
+        if num_in_piece == len(lines):
+            yield LineBatch(positions, lines)
+            continue
         if num_in_piece:
             yield LineBatch(positions[:num_in_piece], lines[:num_in_piece])
-        if num_in_piece < len(lines):
-            return
+        return
 
 
 def _split(

@@ -1,0 +1,75 @@
+"""Many lines in a few buffers, since a ``bytes`` object for each line costs more than a kernel's parsing."""
+
+import functools
+import io
+from collections.abc import Iterator, Sequence
+from typing import overload
+
+import numpy as np
+
+from tokenmill.data.packed_texts import Offsets
+
+__all__: list[str] = []
+
+
+class PackedLines(Sequence[bytes]):
+    """Lines that each end in a line feed, and that are copied out of their buffers only on access.
+
+    Args:
+        parts: buffers that together hold the lines. A line may span several of them.
+        sizes: the size of each line, with its line feed.
+    """
+
+    def __init__(self, parts: Sequence[bytes], sizes: Offsets) -> None:
+        self.parts = parts
+        self.sizes = sizes
+
+    @functools.cached_property
+    def data(self) -> bytes:
+        """All lines, one after the other."""
+        return b"".join(self.parts)
+
+    @functools.cached_property
+    def _ends(self) -> Offsets:
+        return self.sizes.cumsum()
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return io.BytesIO(self.data)
+
+    @overload
+    def __getitem__(self, index: int) -> bytes: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> "PackedLines": ...
+
+    def __getitem__(self, index: int | slice) -> "bytes | PackedLines":
+        ends = self._ends[index]
+        starts = ends - self.sizes[index]
+        if not isinstance(index, slice):
+            return self.data[starts:ends]
+        spans = zip(starts.tolist(), ends.tolist(), strict=True)
+        return PackedLines([self.data[start:end] for start, end in spans], self.sizes[index])
+
+
+def find_lines(text: bytes) -> PackedLines:
+    r"""Return the lines of a text that ends in a line feed.
+
+    >>> list(find_lines(b"a\n\nbc\n"))
+    [b'a\n', b'\n', b'bc\n']
+    """
+    # Each line is freed at once, so all use the same memory. That is faster than a search with NumPy.
+    return PackedLines([text], np.fromiter(map(len, io.BytesIO(text)), np.int64))
+
+
+def pack_line(parts: Sequence[bytes]) -> PackedLines:
+    """Return a single line, given its parts without the line feed."""
+    return PackedLines([*parts, b"\n"], np.array([sum(map(len, parts)) + 1], np.int64))
+
+
+def concatenate_lines(groups: Sequence[PackedLines]) -> PackedLines:
+    """Return the lines of all groups, without copying them."""
+    parts = [part for group in groups for part in group.parts]
+    return PackedLines(parts, np.concatenate([group.sizes for group in groups]))
