@@ -215,15 +215,15 @@ def read_process_bytes(pid: int | str) -> int:
     return (resident - shared) * resource.getpagesize()
 
 
-def evict_from_page_cache(descriptor: int) -> None:
-    """Start writing a file's changed pages to its disk, and free its other cached pages (Linux only).
+def evict_from_page_cache(descriptor: int, end: int) -> None:
+    """Free the cached pages of a file's first ``end`` bytes (Linux only).
 
-    This does not wait for the disk, and loses no data: see POSIX_FADV_DONTNEED in posix_fadvise(2). It is
-    only advice, so a file system that refuses it causes no error.
+    Changed pages stay, but begin to be written. This does not wait for the disk, and loses no data: see
+    POSIX_FADV_DONTNEED in posix_fadvise(2). It is only advice, so a file system may refuse it.
     """
     if not IS_MACOS:
         with contextlib.suppress(OSError):
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            os.posix_fadvise(descriptor, 0, end, os.POSIX_FADV_DONTNEED)
 
 
 def read_shared_bytes(pid: int) -> int:

@@ -742,8 +742,8 @@ class OutputFile(io.RawIOBase):
     def keep_out_of_cache(self) -> None:
         """Evict the bytes of a local file from the page cache while it is written.
 
-        This suits a large file that no job reads. The disk then works while the task computes, and a few
-        pages are reused, where otherwise the file would displace the inputs of other tasks.
+        This suits a large copy of a job's input. The disk then works while the task computes, and a few pages
+        are reused, where otherwise the copy would displace the input, which may still be needed.
         """
         self._is_cached = not is_local(self.url)
 
@@ -772,7 +772,7 @@ class OutputFile(io.RawIOBase):
         """Count written bytes, and evict the file if they complete a step of ``_EVICTED_BYTES``."""
         self.num_bytes += num_bytes
         if not self._is_cached and self.num_bytes % _EVICTED_BYTES < num_bytes:
-            system.evict_from_page_cache(self._file.fileno())
+            system.evict_from_page_cache(self._file.fileno(), self.num_bytes)
 
     def show(self, *, durable: bool = False) -> None:
         """Flush the written bytes so that readers see them, and fsync them if ``durable``.

@@ -20,12 +20,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tokenmill import storage
+from tokenmill.base import system
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_MAGIC, MEGATRON_TYPES
-from tokenmill.tokens.shards import ShardOutput, TokenShard
+from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard
 
 __all__ = ["MegatronExportConfig", "MegatronImportConfig", "run_export", "run_import"]
 
@@ -85,10 +86,7 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
     with task.output(f"{config.port}/{task.shard_name}.bin") as file:
         file.keep_out_of_cache()
         for shard in shards:
-            for start in range(0, shard.num_tokens, _BLOCK_TOKENS):
-                # Map a local shard anew for each block, or all its pages would count as the task's memory.
-                source = TokenShard(shard.url) if storage.is_local(shard.url) else shard
-                file.write(source.read(start, start + _BLOCK_TOKENS).astype(dtype, copy=False).data)
+            _copy_ids(shard, dtype, file)
     lengths = np.concatenate(
         [np.zeros(0, np.int64), *(np.diff(shard.ends.astype(np.int64), prepend=0) for shard in shards)]
     )
@@ -96,6 +94,21 @@ def run_export(config: MegatronExportConfig, task: Task) -> None:
         write_index(file, lengths, code=dtype_code, item_bytes=dtype.itemsize)
     task.counters.add("megatron/documents", len(lengths))
     task.counters.add("megatron/tokens", int(lengths.sum()))
+
+
+def _copy_ids(shard: TokenShard, dtype: np.dtype[Any], file: ShardSink) -> None:
+    """Write all ids of a shard, with one block at a time in the task's memory and in the page cache."""
+    is_local = storage.is_local(shard.url)
+    id_bytes = shard.read(0, 0).itemsize
+    for start in range(0, shard.num_tokens, _BLOCK_TOKENS):
+        end = start + _BLOCK_TOKENS
+        if not is_local:
+            file.write(shard.read(start, end).astype(dtype, copy=False).data)
+            continue
+        # A page stays resident while it is mapped, so each block gets a map of its own.
+        file.write(TokenShard(shard.url).read(start, end).astype(dtype, copy=False).data)
+        with storage.open_input(shard.url) as source:
+            system.evict_from_page_cache(source.fileno(), end * id_bytes)
 
 
 def write_index(file: Any, lengths: NDArray[np.int64], *, code: int, item_bytes: int) -> None:

@@ -216,6 +216,7 @@ def run(config: ShardMergeConfig, task: Task) -> None:
     for num_done, index in enumerate(output_indices):
         rows = read_rows(starts[index], starts[index + 1])
         with task.output(f"{config.port}/{index:05d}.tokens") as file:
+            file.keep_out_of_cache()
             # The provenance tables of the input shards are divided among the output shards, round-robin.
             output = _open_output(file, header, pieces[index::num_outputs])
             for share_done in _copy(pieces, rows, config, output):
