@@ -17,7 +17,10 @@ def test_only_texts_of_safe_characters_are_left_out_of_the_rare_texts():
     assert is_fast_safe("".join(common))
     texts = ["a" * (index % 70) + character for index, character in enumerate(characters)]
     joined = join_texts(pack_texts(texts))
-    assert joined.utf8.decode() == "".join(text + SEPARATOR for text in texts)
+    parts = [part.decode() for part in joined.parts]
+    assert "".join(parts) == "".join(text + SEPARATOR for text in texts)
+    assert len(parts) > 2
+    assert all(part.endswith(SEPARATOR) for part in parts)
     assert joined.rare_utf8.decode() == "".join(text for text in texts if text[-1] not in common)
 
 

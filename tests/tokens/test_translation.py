@@ -120,8 +120,7 @@ FAST = {
 
 
 @pytest.mark.parametrize("name", FAST)
-def test_fast_encoder_encodes_every_text_with_the_ids_of_tokenizers(name, monkeypatch):
-    monkeypatch.setattr("tokenmill.tokens.engine._PART_BYTES", 50)  # so that a batch is cut many times
+def test_fast_encoder_encodes_every_text_with_the_ids_of_tokenizers(name):
     oracle = make_oracle(**FAST[name])
     ours = Tokenizer(oracle.to_str().encode())
     assert_same_ids(ours, oracle, make_texts(PIECES))

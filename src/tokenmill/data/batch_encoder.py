@@ -102,7 +102,7 @@ class BatchEncoder:
         joined = join_texts(texts)
         if any(is_html(texts[index]) for index in joined.with_tags):
             return None  # counting raw pages needs the documents' metadata
-        encoded = self._tokenizer.encode_joined(joined.utf8, joined.rare_utf8, self._end)
+        encoded = self._tokenizer.encode_joined(joined.parts, joined.rare_utf8, self._end)
         if encoded is None:
             return None
         encoded = encoded.between(self._tokenizer.special.begin, ())

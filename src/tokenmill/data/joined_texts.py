@@ -3,6 +3,8 @@
 Decoding a text and encoding it again would take as long as tokenizing it.
 """
 
+import itertools
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -17,13 +19,15 @@ __all__: list[str] = []
 
 _SEPARATOR_BYTES = np.frombuffer(SEPARATOR.encode(), np.uint8)
 _OPENING_BRACKET = ord("<")
+_PART_BYTES = 1 << 17
+"""The encoder is faster if a call's text and ids leave room for its tables in the processor's cache."""
 
 
 class JoinedTexts(NamedTuple):
     """The arguments of ``Tokenizer.encode_joined``, and the texts that need a closer look."""
 
-    utf8: bytes
-    """All texts, each followed by the fast encoder's separator."""
+    parts: Iterator[bytes]
+    """All texts, each followed by the fast encoder's separator, in parts of about ``_PART_BYTES``."""
     rare_utf8: bytes
     """The texts that have other characters than Latin-1 and the punctuation from U+2000 to U+203F."""
     with_tags: list[int]
@@ -31,13 +35,22 @@ class JoinedTexts(NamedTuple):
 
 
 def join_texts(texts: PackedTexts) -> JoinedTexts:
-    """Join texts in valid UTF-8."""
-    num_bytes = int(texts.sizes.sum())
-    joined = np.empty(num_bytes + len(texts) * len(_SEPARATOR_BYTES), np.uint8)
-    rare = np.empty(num_bytes, np.uint8)
+    """Join one or more texts in valid UTF-8."""
+    ends = (texts.sizes + len(_SEPARATOR_BYTES)).cumsum()
+    joined = np.empty(ends[-1], np.uint8)
+    rare = np.empty(ends[-1], np.uint8)
     has_tags = np.empty(len(texts), np.bool_)
     num_rare_bytes = _join(texts.data, texts.starts, texts.ends, joined, rare, has_tags)
-    return JoinedTexts(joined.tobytes(), rare[:num_rare_bytes].tobytes(), np.flatnonzero(has_tags).tolist())
+    rare_utf8 = rare[:num_rare_bytes].tobytes()
+    return JoinedTexts(_cut_parts(joined, ends), rare_utf8, np.flatnonzero(has_tags).tolist())
+
+
+def _cut_parts(joined: Bytes, ends: Offsets) -> Iterator[bytes]:
+    """Cut joined texts at some of their ``ends``. Each part is copied just before it is encoded."""
+    part_numbers = ends // _PART_BYTES
+    cuts = ends[:-1][part_numbers[1:] > part_numbers[:-1]].tolist()
+    for start, end in itertools.pairwise([0, *cuts, len(joined)]):
+        yield joined[start:end].tobytes()
 
 
 @compiled_lean

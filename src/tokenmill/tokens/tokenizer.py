@@ -313,17 +313,18 @@ class Tokenizer:
         """True if ``encode_joined`` can encode ordinary texts."""
         return self._fast is not None and self._fast.takes_joined
 
-    def encode_joined(self, utf8: bytes, rare_utf8: bytes, end: Sequence[int]) -> Encoded | None:
+    def encode_joined(self, parts: Iterable[bytes], rare_utf8: bytes, end: Sequence[int]) -> Encoded | None:
         """Encode texts without decoding them, or return None if they need ``encode_flat``.
 
         Args:
-            utf8: the texts, each followed by ``SEPARATOR``. None of them ``may_have_huge_word``.
+            parts: one or more runs of texts in UTF-8. Each text is followed by ``SEPARATOR``, and none
+                ``may_have_huge_word``.
             rare_utf8: those of the texts of which ``strip_common`` would leave more than Latin-1.
             end: the ids to put after each text.
         """
         if self._fast is None or not self.takes_joined or not is_fast_safe(strip_common(rare_utf8)):
             return None
-        encoded = self._fast.encode_joined(utf8, end)
+        encoded = self._fast.encode_joined(parts, end)
         return None if self._fast.find_missing_bytes(encoded) else encoded
 
     def _count_lazy(self, texts: Sequence[str]) -> None:

@@ -70,8 +70,9 @@ def split_line_batches(
         if block is None:
             partial.discard()
             continue
-        for batch in _split_block(block, partial):
-            yield from _skip_long_lines(batch, max_bytes, on_long)
+        for start in range(0, len(block), BLOCK_BYTES):
+            for batch in _split_block(block[start : start + BLOCK_BYTES], partial):
+                yield from _skip_long_lines(batch, max_bytes, on_long)
     if partial.num_bytes:
         yield from partial.line()
 
@@ -80,30 +81,23 @@ def _split_block(block: bytes, partial: "_PartialLine") -> Iterator[LineBatch]:
     """Yield the lines that end in a block, and leave an unfinished last line in ``partial``."""
     # First complete the line that began before this block.
     start = 0
-    completed = None
+    batches: list[LineBatch] = []
     if partial.num_bytes or partial.is_skipped:
         line_end = block.find(b"\n")
         partial.add(block if line_end < 0 else block[:line_end])
         if line_end < 0:
             return
-        completed = next(partial.line(), None)
+        batches += partial.line()
         start = line_end + 1
 
-    last_end = block.rfind(b"\n") + 1
-    while start < last_end:
-        end = block.find(b"\n", min(start + BLOCK_BYTES, last_end) - 1) + 1
-        lines = find_lines(block[start:end])
-        positions = (lines.sizes.cumsum() - lines.sizes + partial.position).tolist()
-        partial.position += end - start
-        batch = LineBatch(positions, lines)
-        # As a batch of its own, the completed line would cost as much as hundreds of others.
-        yield concatenate_batches([completed, batch]) if completed else batch
-        completed = None
-        start = end
-    if completed:
-        yield completed
-    if start < len(block):
-        partial.add(block[start:])
+    if lines := find_lines(block, start):
+        positions = list(itertools.accumulate(lines.sizes.tolist(), initial=partial.position))
+        partial.position = positions.pop()  # the offset after the last complete line
+        batches.append(LineBatch(positions, lines))
+    if batches:  # as a batch of its own, the completed line would cost as much as hundreds of others
+        yield concatenate_batches(batches)
+    if not block.endswith(b"\n"):
+        partial.add(block[block.rfind(b"\n") + 1 :])
 
 
 def _skip_long_lines(batch: LineBatch, max_bytes: int, on_long: Callable[[int], None]) -> Iterator[LineBatch]:

@@ -20,7 +20,7 @@ class PackedLines(Sequence[bytes]):
         sizes: the size of each line, with its line feed.
     """
 
-    def __init__(self, parts: Sequence[bytes], sizes: Offsets) -> None:
+    def __init__(self, parts: Sequence[bytes | memoryview], sizes: Offsets) -> None:
         self.parts = parts
         self.sizes = sizes
 
@@ -54,14 +54,18 @@ class PackedLines(Sequence[bytes]):
         return PackedLines([self.data[start:end] for start, end in spans], self.sizes[index])
 
 
-def find_lines(text: bytes) -> PackedLines:
-    r"""Return the lines of a text that ends in a line feed.
+def find_lines(text: bytes, start: int = 0) -> PackedLines:
+    r"""Return the lines of a text from an offset on, but not a last line without a line feed.
 
-    >>> list(find_lines(b"a\n\nbc\n"))
+    >>> list(find_lines(b"a\n\nbc\nd"))
     [b'a\n', b'\n', b'bc\n']
     """
+    stream = io.BytesIO(text)
+    stream.seek(start)
     # Each line is freed at once, so all use the same memory. That is faster than a search with NumPy.
-    return PackedLines([text], np.fromiter(map(len, io.BytesIO(text)), np.int64))
+    sizes = np.fromiter(map(len, stream), np.int64)
+    end = text.rfind(b"\n") + 1
+    return PackedLines([memoryview(text)[start:end]], sizes if end == len(text) else sizes[:-1])
 
 
 def pack_line(parts: Sequence[bytes]) -> PackedLines:

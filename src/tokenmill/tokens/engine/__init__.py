@@ -14,7 +14,7 @@ import json
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,8 +43,6 @@ The normalization tables of ``tokenizers`` are older than these marks.
 _BLOCK_CHARACTERS = 1 << 20
 """Number of characters that are checked at a time. Each takes four bytes."""
 _LETTERS = re.compile(r"[^\W\d_]*+")
-_PART_BYTES = 1 << 17
-"""The encoder is faster if a call's text and ids leave room for its tables in the processor's cache."""
 _MAX_CACHE_BYTES = 256 << 20
 """Memory growth at which the encoder is recreated: a quarter of what a tokenizing job requests."""
 _MIN_CACHE_BYTES = 64 << 20
@@ -203,17 +201,6 @@ def has_huge_word(*texts: str) -> bool:
     return False
 
 
-def _cut_after_separators(utf8: bytes) -> Iterator[bytes]:
-    """Cut joined texts into parts of about ``_PART_BYTES``. The parts end where texts do."""
-    separator = SEPARATOR.encode()
-    start = 0
-    while (found := utf8.find(separator, start + _PART_BYTES, -1)) >= 0:
-        end = found + len(separator)
-        yield utf8[start:end]
-        start = end
-    yield utf8[start:]
-
-
 def _make_encoder(translated_json: bytes) -> Any:
     """Return a new ``gigatoken`` tokenizer, or raise a ``ValueError`` with the package's objection."""
     import gigatoken
@@ -343,11 +330,17 @@ class FastEngine:
         """True if ``encode_joined`` may be used, since no text has to be split at an added token first."""
         return self._may_join and not self.added.needs_search
 
-    def encode_joined(self, utf8: bytes, end: Sequence[int]) -> Encoded:
-        """Encode like ``encode``, but texts in UTF-8 of which each is followed by ``SEPARATOR``."""
+    def encode_joined(self, parts: Iterable[bytes], end: Sequence[int]) -> Encoded:
+        """Encode like ``encode``, but texts in UTF-8 of which each is followed by ``SEPARATOR``.
+
+        ``parts`` must not be empty, and each part must hold whole texts.
+        """
         self._limit_cache()
-        self._num_characters += len(utf8)
-        return self._encode_separated(utf8, end)
+        part_ids = []
+        for utf8 in parts:
+            self._num_characters += len(utf8)
+            part_ids.append(self._encode_text(utf8))
+        return self._split_at_separators(np.concatenate(part_ids), end)
 
     def find_missing_bytes(self, encoded: Encoded) -> list[int]:
         """Return the indices of the encoded texts that have a byte without a token.
@@ -377,10 +370,9 @@ class FastEngine:
         return Encoded.of(list(map(self._encode_text, utf8))).between((), end)
 
     def _encode_joined(self, utf8: Sequence[bytes], end: Sequence[int]) -> Encoded:
-        return self._encode_separated(SEPARATOR.encode().join([*utf8, b""]), end)
+        return self._split_at_separators(self._encode_text(SEPARATOR.encode().join([*utf8, b""])), end)
 
-    def _encode_separated(self, utf8: bytes, end: Sequence[int]) -> Encoded:
-        ids = np.concatenate(list(map(self._encode_text, _cut_after_separators(utf8))))
+    def _split_at_separators(self, ids: NDArray[np.uint32], end: Sequence[int]) -> Encoded:
         is_separator = ids == self._translation.separator_id
         separator_indices = np.flatnonzero(is_separator)
         if len(end) == 1:  # the usual case needs no copy
