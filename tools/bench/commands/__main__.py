@@ -24,7 +24,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from tools.bench.commands import nanogpt
 from tools.bench.commands.fineweb import compare_fineweb
-from tools.bench.commands.inputs import ROWS_PER_FILE, write_crawl, write_texts, write_three_rows
+from tools.bench.commands.inputs import ROWS_PER_FILE, link_copies, write_crawl, write_texts, write_three_rows
 from tools.lib.meter import measure
 from tools.lib.program import (
     ROOT,
@@ -176,8 +176,11 @@ def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
 
 def compare_marginal(bench: Bench, recipe: str, size: str, ending: str) -> Iterator[Row]:
     """Yield the rows of the marginal time, and of the largest process."""
+    large = f"{size}-*.{ending}"
+    if recipe == "tokens":
+        large = link_copies(bench.work, large, bench.options.token_copies)
     commands = []
-    for files in (f"three.{ending}", f"{size}-*.{ending}"):
+    for files in (f"three.{ending}", large):
         commands += [bench.plain(recipe, files), bench.own(recipe, files, executor=ONE_PROCESS)]
     peer_tiny, own_tiny, peer_large, own_large = bench.take_turns(*commands)
     work = f"{recipe}, {size}, {ending}, marginal"
@@ -285,6 +288,12 @@ def main() -> int:
     parser.add_argument("--sizes", nargs="+", choices=ROWS_PER_FILE, default=list(ROWS_PER_FILE))
     parser.add_argument(
         "--marginal", action="store_true", help="of tokens and dedup, run only what the marginal times need"
+    )
+    parser.add_argument(
+        "--token-copies",
+        type=int,
+        default=4,
+        help="copies of the input in the marginal times of tokens; with one, start-up is a third of the time",
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--work", type=Path, help="a folder that keeps the inputs for the next call")

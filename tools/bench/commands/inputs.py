@@ -47,6 +47,18 @@ def write_three_rows(folder: Path) -> None:
     pq.write_table(pa.Table.from_pylist(rows), folder / "three.parquet")
 
 
+def link_copies(folder: Path, pattern: str, num_copies: int) -> str:
+    """Give each file that matches a pattern several names in a subfolder, and return their pattern."""
+    copies = folder / f"copies-{num_copies}"
+    copies.mkdir(exist_ok=True)
+    for path in folder.glob(pattern):
+        for number in range(num_copies):
+            link = copies / f"{number}-{path.name}"
+            link.unlink(missing_ok=True)
+            link.hardlink_to(path)
+    return f"{copies.name}/*-{pattern}"
+
+
 def _make_rows(name: str, number: int, sentences: list[str], rng: random.Random) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for index in range(ROWS_PER_FILE[name]):
