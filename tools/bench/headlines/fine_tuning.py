@@ -27,7 +27,8 @@ METHODS = {
 """Method -> its recipe, its job that trains, and the sources of its rows' answers."""
 FULL = {"num_answers": 8, "num_samples": 4, "max_new_tokens": 32, "max_characters": 500}
 TINY = {"num_answers": 2, "num_samples": 2, "max_new_tokens": 4, "max_characters": 100}
-STEPS = Sizes(1, 12, "steps")
+STEPS = {"sft": Sizes(1, 12, "steps"), "dpo": Sizes(1, 16, "steps"), "rloo": Sizes(1, 12, "steps")}
+"""The sizes of each method. DPO needs more steps until its start-up is under a quarter of the time."""
 TINY_STEPS = Sizes(1, 2, "steps")
 SFT_LIMITS = {"at_most": 0.48, "aim": 0.33}
 """The share of TRL's time that a step of SFT may take."""
@@ -126,7 +127,7 @@ def is_same_work(method: str, ours: list[float], theirs: list[float]) -> bool:
 def measure_method(method: str, setting: Setting) -> Iterator[Row]:
     """Yield the row of one method."""
     compile_kernels(METHODS[method][0])
-    sizes = TINY_STEPS if setting.is_tiny else STEPS
+    sizes = TINY_STEPS if setting.is_tiny else STEPS[method]
     is_limited = method == "sft" and not setting.is_tiny
     sides = [partial(run, setting, method) for run in (run_own, run_peer)]
     own, peer = time_sides(sides, sizes, NUM_SFT_ROUNDS if is_limited else 1)
