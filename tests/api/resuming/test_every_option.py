@@ -26,6 +26,7 @@ from tools.lib.alignment_jobs import LADDER, VOWELS
 
 from tokenmill.config import values
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.option_effects import find_effect
 from tokenmill.training.shared_options import LoopOptions
@@ -133,6 +134,8 @@ ONLY_PLANNED = {
 }
 """Options that need further ranks, jobs, a compiler or a better model, with the flags that go with them."""
 REFUSED_IN_TUNING = {"parallel.compile", "optimizer.z_loss"}
+UNREPORTED = {"task_metrics"}
+"""Options that are derived from other options and are no part of the identity, so no message lists them."""
 
 
 def build_config(kind):
@@ -245,7 +248,8 @@ def test_option_changed_at_resume_has_its_declared_effect_on_the_weights(
     stopped, undisturbed = runs(kind, spell(SETTINGS.get(key, {})))
     run = shutil.copytree(stopped, tmp_path / "run", symlinks=True)
     effect = find_effect(build_config(kind), key)
-    command = f"resume {run} {spell({key: choose_value(key, annotation, value)})}"
+    new_value = choose_value(key, annotation, value)
+    command = f"resume {run} {spell({key: new_value})}"
     lacks_experts = key in ("parallel.ep", "lora.experts")  # so the plan ends with that error
     if effect == "fixed":
         printed = tokenmill(f"{command} --dry-run", code=int(lacks_experts))
@@ -257,7 +261,15 @@ def test_option_changed_at_resume_has_its_declared_effect_on_the_weights(
         return
     with watching_steps() as steps:
         printed = tokenmill(command)
-    if "it stays the same job" not in printed:
+    folder = folders_of(str(run))["train"]
+    is_same_job = folder.folder_name == folders_of(str(stopped))["train"].folder_name
+    if key in UNREPORTED:
+        assert is_same_job
+        assert values.plain(folder.job.config[key]) == new_value
+        assert "its config has changed" not in printed
+    elif is_same_job:
+        assert "it stays the same job" in printed
+    else:
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on: {key}" in printed
         assert ("no effect on learning" in printed) == (effect != "learning")
     assert steps == list(range(STOP + 1, open_last_state(run).state.step + 1))
