@@ -27,14 +27,14 @@ def exported(tmp_path, monkeypatch):
     tokenmill("export", "checkpoint", "first")
 
 
-def tune(model, system):
+def tune(model, system, *flags):
     start = [{"role": "system", "content": system}] if system else []
     write_rows(Path("rows.jsonl"), [{"messages": [*start, USER, {"role": "assistant", "content": "Yes"}]}])
     settings = [f"inputs.model={model}", "inputs.conversations=rows.jsonl"]
     settings += ["jobs.sft.config+={num_steps: 1, lora: {rank: 2}}"]
     words = ["sft", "--run-dir", "run", "--executor", "local", *(f"--set={each}" for each in settings)]
-    planned = tokenmill("plan", *words)
-    tokenmill("run", *words)
+    planned = tokenmill("plan", *words, *flags)
+    tokenmill("run", *words, *flags)
     return " ".join(planned.split())
 
 
@@ -71,18 +71,26 @@ def encode_image(folder):
     return inputs
 
 
-@pytest.mark.slow_except("first-Second")
+@pytest.mark.slow_except("replaced")
 @pytest.mark.not_quick
-@pytest.mark.parametrize(("model", "system"), [("first", "Second"), ("first.gguf", "")])
-def test_second_fine_tuning_replaces_the_default_system_prompt_in_exports(model, system):
+@pytest.mark.parametrize(
+    ("model", "system", "flags", "expected"),
+    [
+        pytest.param("first", "Second", [], "[system]Second<|im_end|>", id="replaced"),
+        pytest.param("first.gguf", "", [], "[system]First<|im_end|>", id="inherited"),
+        pytest.param("first.gguf", "", ["--no-trained-prompt"], "", id="declined"),
+    ],
+)
+def test_exports_default_to_the_system_prompt_of_the_second_fine_tuning(model, system, flags, expected):
     tokenmill("export", "first", "first.gguf")
     tokenmill("run", "export", "--model", model, "--run-dir", "job", "--executor", "local")
     assert prompt_in("job/latest/export/model") == "[system]First<|im_end|>[user]Hi<|im_end|>"
-    tune(model, system)
+    tune(model, system, *flags)
     for kind in ("folder", "adapter"):
         tokenmill("export", "run", kind, "--format", kind)
-        assert prompt_in(kind) == ("[system]Second<|im_end|>" if system else "") + "[user]Hi<|im_end|>"
-        assert "First" not in Path(kind, "tokenizer_config.json").read_text()
+        assert prompt_in(kind) == f"{expected}[user]Hi<|im_end|>"
+        if "First" not in expected:
+            assert "First" not in Path(kind, "tokenizer_config.json").read_text()
 
 
 @pytest.mark.parametrize(
