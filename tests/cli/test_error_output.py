@@ -22,3 +22,10 @@ def test_error_follows_earlier_output_if_both_streams_go_to_one_file(monkeypatch
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     output = subprocess.check_output([sys.executable, "-c", PROGRAM], stderr=subprocess.STDOUT, text=True)
     assert output.splitlines() == ["the plan", "error: the job can never start"]
+
+
+@pytest.mark.not_quick
+def test_error_is_printed_without_a_traceback_if_stdout_is_closed():
+    command = ["sh", "-c", '"$@" >&-', "sh", sys.executable, "-c", PROGRAM]
+    result = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=False)
+    assert result.stderr.splitlines() == ["error: the job can never start"]

@@ -316,8 +316,9 @@ def _exit_on_error(output: _TrackedOutput) -> Iterator[None]:
             tokenmill_error = error if isinstance(error, TokenmillError) else TokenmillError(str(error))
             print_json_error(type(error).__name__, tokenmill_error)
         # Keep the error last if both streams go to one file, such as the log of a batch job.
-        with contextlib.suppress(OSError):  # a closed pipe or a full disk must not hide the error
-            sys.stdout.flush()
+        if sys.stdout is not None:  # it is None if the command was started with stdout closed
+            with contextlib.suppress(OSError):  # a closed pipe or a full disk must not hide the error
+                sys.stdout.flush()
         if output.debug:
             traceback.print_exc()  # ends with the message
             raise typer.Exit(1) from None
