@@ -27,7 +27,9 @@ class PackedLines(Sequence[bytes]):
     @functools.cached_property
     def data(self) -> bytes:
         """All lines, one after the other."""
-        return b"".join(self.parts)
+        data = b"".join(self.parts)
+        self.parts = [data]  # which frees the other buffers
+        return data
 
     @functools.cached_property
     def _ends(self) -> Offsets:
