@@ -68,6 +68,8 @@ def candidates(line):
         ("logs 'runs/first try' ", ["clean"]),
         ("fields own-model tr", ["train"]),
         ("run own-model --set jobs.tr", ["jobs.train."]),
+        ("run documents --set pii.whe", ["pii.when="]),
+        ("run documents --set jobs.pii.ext", []),
         ("run own-model --set train.time", ["train.time_seconds="]),
         ("run own-model --set train.resources.cp", ["train.resources.cpus="]),
         ("resume 'runs/first try' --set clean.time", ["clean.time_seconds="]),

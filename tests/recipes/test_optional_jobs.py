@@ -50,6 +50,12 @@ def test_each_flag_of_documents_recipe_adds_only_its_optional_jobs(flags, added)
     assert set(load_documents(flags)) == {*DEFAULT_JOBS, *added}
 
 
+def test_short_key_job_dot_when_turns_on_an_optional_job():
+    overrides = recipes.full_overrides("documents", ["pii.when=true"])
+    assert overrides == ["jobs.pii.when=true"]
+    assert "pii" in load_documents({}, *overrides)
+
+
 def test_each_job_reads_documents_from_last_enabled_job_before_it():
     def list_sources(flags):
         jobs = load_documents(flags)

@@ -52,10 +52,12 @@ def list_keys(schema: Schema, written: Mapping[str, Any]) -> list[DescribedKey]:
 
 
 def list_recipe_keys(schema: Schema, recipe: Mapping[str, Any]) -> list[DescribedKey]:
-    """Return the keys of a recipe, without the sections that ``--set`` cannot add to it."""
+    """Return the keys of a recipe, without the sections and keys that ``--set`` cannot add to it."""
     missing_sections = {"benchmarks", "budget"} - recipe.keys()
     hidden_sections = missing_sections | {"options"}
-    return [key for key in list_keys(schema, recipe) if key.name.partition(".")[0] not in hidden_sections]
+    keys = [key for key in list_keys(schema, recipe) if key.name.partition(".")[0] not in hidden_sections]
+    # The loader resolves `extends` before it applies any override.
+    return [key for key in keys if not re.fullmatch(r"jobs\.[^.]+\.extends", key.name)]
 
 
 def describe_type(schema: Schema) -> str:

@@ -151,6 +151,9 @@ def _expand(values: yaml_values.Values, path: yaml_values.Path, override: Overri
     if len(path) > 1 and path[0] in jobs and not any(_matches_short_key(path, key.path) for key in keys):
         # A key whose value is a reference to another job matches only if the short key names its job.
         keys += find_job_keys(path[0], jobs[path[0]], references=True)
+        # Only a recipe file has `when`, so it is no field of `Job`. A custom job's option of that name wins.
+        if path[1:] == ("when",) and not any(_matches_short_key(path, key.path) for key in keys):
+            keys.append(OptionKey(path=("jobs", *path), is_written=False))
     if "benchmarks" in values.mapping:
         keys += [key for key in find_keys(BenchmarksConfig, None, ("benchmarks",)) if len(key.path) == 2]
     keys = [*(OptionKey(path=full, is_written=True) for full in preferred_paths), *keys]
