@@ -96,6 +96,7 @@ def test_plan_rejects_misspelt_keys_in_the_overrides_of_a_recipe_option(tmp_path
         PIPELINE + ", resources: {cpus: '${jobs.b.resources.cpus}', gpus: '${jobs.b.resources.gpus:-0}'}",
         PIPELINE + ", config: {blocks: [{kind: url, list_path: '${inputs.a}'}, {kind: sample, share: 1}]}",
         TRAINER + ", config: {num_steps: 900, model: {rope_theta: auto}}",
+        "extends: web.items, inputs: {items: a}, config: {ngram_words: 8}",
     ],
 )
 def test_schema_and_recipe_loader_both_accept_valid_jobs(job):
@@ -109,6 +110,7 @@ def test_schema_and_recipe_loader_both_accept_valid_jobs(job):
         "entry: tokenmill.data.pipeline.rum",
         "entry: tokenmill.alignment.dpo.run, config: {betta: 0.1}",
         "entry: mine.run, resources: {cpu: 2}",
+        "extends: web.clean, inputs: {documents: a}, config: {seq_len: 8}",
         PIPELINE + ", layout: gangs",
         PIPELINE + ", name: c",
         PIPELINE + ", resources: {cpus: '2'}",
@@ -131,6 +133,7 @@ def test_schema_and_recipe_loader_both_reject_invalid_jobs(job):
     "job",
     [
         "entry: mine.jobs.run, config: {anything: [1]}",
+        "extends: web.clean, entry: mine.jobs.run, config: {anything: [1]}",
         "entry: tokenmill.alignment.dpo.run, config: {beta: 0.1}",
         PIPELINE + ", config: {blocks: [{kind: mine.Short, anything: 1}]}",
         TRAINER + ", config: {losses: [{kind: mine.Loss, weight: 1}], schedule: {shape: {kind: mine.Decay}}}",

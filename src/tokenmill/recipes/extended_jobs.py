@@ -50,6 +50,15 @@ def complete_extended_jobs(values: Values, edition: int | None = None) -> Values
     return Values({**values.mapping, "jobs": {**written, **completed}}, values.place)
 
 
+def list_shipped_entries() -> dict[str, str]:
+    """Return the entry of each job that ``extends`` can name, by its name ``RECIPE.JOB``."""
+    return {
+        f"{recipe}.{name}": job["entry"]
+        for recipe in sorted(_list_shipped_recipes())
+        for name, job in _read_shipped_jobs(recipe, EDITION).items()
+    }
+
+
 def _read_shipped_job(reference: object, edition: int, place: Place) -> dict[str, Any]:
     recipe, _, job = str(reference).partition(".")
     if not isinstance(reference, str) or not job:

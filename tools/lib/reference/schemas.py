@@ -16,6 +16,7 @@ from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.extended_jobs import list_shipped_entries
 from tokenmill.recipes.flags.declared import RecipeOption
 from tokenmill.recipes.keys.schema import Schema, build_case, refer_to, referred_name
 from tokenmill.recipes.new_tokens import NewTokensConfig
@@ -159,6 +160,20 @@ def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> N
         build_case("entry", each, {"properties": {"config": builder.build(cls)}})
         for cls, each in names.items()
     ]
+    job["allOf"] += _build_extends_cases(builder, {**entries, **old})
+
+
+def _build_extends_cases(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> list[Schema]:
+    """Return the cases in which the shipped job that ``extends`` names selects the keys of the config."""
+    jobs_by_class = defaultdict(list)
+    for name, entry in list_shipped_entries().items():
+        jobs_by_class[entries[entry]].append(name)
+    cases = []
+    for cls, names in jobs_by_class.items():
+        case = build_case("extends", names, {"properties": {"config": builder.build(cls)}})
+        case["if"]["not"] = {"required": ["entry"]}  # a job's own entry replaces the inherited one
+        cases.append(case)
+    return cases
 
 
 def _as_document(name: str, root: Schema, definitions: Schema) -> Schema:
