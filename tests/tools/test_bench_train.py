@@ -112,8 +112,9 @@ def test_nanogpt_crash_is_reported_with_its_output(
 
 @pytest.mark.slow
 def test_nanogpt_comparison_runs_real_trainer_with_matching_parameter_count(
-    commands: dict[str, Any], tmp_path: Path
+    commands: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(commands["nanogpt"], "NUM_STEPS", 3)
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "text").mkdir()
     line = json.dumps({"text": "To be, or not to be, that is the question.\n" * 1000})
@@ -122,7 +123,7 @@ def test_nanogpt_comparison_runs_real_trainer_with_matching_parameter_count(
         only=["train"], modes=["eager"], model=["gpt2"], rounds=1, data=tmp_path, nanogpt=tmp_path
     )
     cores = os.sched_getaffinity(0)
-    size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path), 3)
+    size, seconds = commands["compare_training"](commands["Bench"](options, tmp_path))
     assert (size["value"], size["peer"], size["ok"]) == (
         828_672 + 9 * 128,
         828_672,
