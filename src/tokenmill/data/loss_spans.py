@@ -1,7 +1,7 @@
 """Convert the character ranges that count in a document's loss to a mask of its tokens."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,14 +11,19 @@ from tokenmill.errors import FormatError
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 
-if TYPE_CHECKING:
-    from tokenmill.data.tokenize import TokenizeConfig
-
 __all__: list[str] = []
 
 
+class SpanOptions(Protocol):
+    """The part of ``TokenizeConfig`` that concerns loss spans."""
+
+    @property
+    def loss_spans_key(self) -> str:
+        """The metadata key that lists a document's spans."""
+
+
 def label_mask(
-    batch: Sequence[Document], encoded: Encoded, config: "TokenizeConfig", tokenizer: Tokenizer
+    batch: Sequence[Document], encoded: Encoded, config: SpanOptions, tokenizer: Tokenizer
 ) -> NDArray[np.bool_]:
     """Return a mask of shape [num_tokens] that is True for the tokens that count in the loss.
 
