@@ -13,7 +13,7 @@ name ending in ``_max`` or ``_min`` keeps the maximum or minimum.
 import json
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
@@ -35,6 +35,8 @@ _MIN_MEASURED_SECONDS = 2.0
 """Minimum time over which the speed is measured before an ETA is reported."""
 _FIRST_REPORT_SECONDS = 2.0
 """Delay before the first progress report, so that short shards cause no write."""
+_WARNING_COLUMN = "warning"
+"""The only column of a table of warnings. This is the stored form of a warning."""
 
 
 class Counters:
@@ -105,6 +107,27 @@ class Report:
         """
         self.table(title, columns=[kind], rows=[[text] for text in texts])
 
+    def warn(self, title: str, *texts: str) -> None:
+        """Add warnings, which reach the terminal whatever their title. Without texts it adds nothing.
+
+        A warning is for a right result on which the user may want to act. Within a job, use ``Task.warn``.
+
+        >>> report = Report()
+        >>> report.warn("Data", "Few rows.")
+        >>> report.warn("Data", "Few rows.", "Short rows.")
+        >>> [warning.text for warning in find_report_warnings(report.figures)]
+        ['Few rows.', 'Short rows.']
+        """
+        if not texts:
+            return
+        earlier = [figure for figure in self.figures if is_warning(figure) and figure["title"] == title]
+        if not earlier:
+            self.table(title, columns=[_WARNING_COLUMN], rows=[])
+        rows = (earlier or self.figures)[-1]["rows"]
+        for text in texts:
+            if [text] not in rows:
+                rows.append([text])
+
     def bars(
         self, title: str, *, unit: str, rows: Sequence[tuple[str, Number]], by_value: bool = False
     ) -> None:
@@ -131,6 +154,31 @@ class Report:
                     break
             else:
                 self.figures.append(json.loads(json.dumps(figure)))  # a deep copy
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReportWarning:
+    """One warning of a report."""
+
+    title: str
+    """The heading above the warning. It has no effect on where the warning is shown."""
+    text: str
+
+
+def is_warning(figure: Mapping[str, Any]) -> bool:
+    """Return whether a figure holds warnings, as ``Report.warn`` stores them."""
+    return bool(figure["kind"] == "table" and figure["columns"] == [_WARNING_COLUMN])
+
+
+def find_report_warnings(figures: Iterable[Mapping[str, Any]]) -> list[ReportWarning]:
+    """Return the distinct warnings among a report's figures, in their order."""
+    warnings = [
+        ReportWarning(title=figure["title"], text=str(text))
+        for figure in figures
+        if is_warning(figure)
+        for (text,) in figure["rows"]
+    ]
+    return list(dict.fromkeys(warnings))
 
 
 def _merge_figure(figure: dict[str, Any], other: Mapping[str, Any], max_rows: int) -> None:

@@ -652,6 +652,16 @@ class Task:
         """Folder that outlives attempts, for a gang's intermediate checkpoints."""
         return storage.join(self.job_url, "progress")
 
+    def warn(self, *texts: str) -> None:
+        """Write warnings to the log and to the report, from which they reach the terminal.
+
+        A warning is for a right result on which the user may want to act. If the result would be wrong, raise
+        an error.
+        """
+        for text in texts:
+            self.log.warning("%s", text)
+        self.report.warn(f"Warnings of {self.job.name}", *texts)
+
     def inputs(self, name: str) -> tuple[Piece, ...]:
         """Return the pieces of the input ``name`` in this shard, ordered by file and offset."""
         return self.shard.inputs.get(name, ())
