@@ -43,7 +43,7 @@ __all__.remove("map")  # `import *` must not replace the builtin
 __all__.remove("submitit")  # nor may it replace these two, which a program may have from the real submitit
 __all__.remove("AutoExecutor")
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 # Keep the old names of moved modules importable.
 sys.meta_path.insert(0, moved.Finder)

@@ -192,7 +192,7 @@ def test_release_check_detects_changed_exit_code_and_renamed_json_keys(tmp_path)
     plant(clone, "cli/command.py", call, f"{call}{' ' * 16}if function.__name__ == 'resume': sys.exit(3)\n")
     plant(clone, "cli/status.py", '"is_lower_bound":', '"is_minimum":')
     plant(clone, "alignment/verdict/summary.py", 'tuning["heldout"]', 'tuning["options"]["heldout"]')
-    code, output = check(clone, "--releases", "0.7", "--only", "manual", "--pages", "concepts")
+    code, output = check(clone, "--releases", "0.8", "--only", "manual", "--pages", "concepts")
     assert code == 1, output
     assert "tokenmill resume runs/sft: the exit code was 0 and is 3" in output
     assert "tokenmill status runs/sft: is_lower_bound is lost" in output

@@ -36,6 +36,7 @@ RELEASES = (
     Release("0.5", "e362d28457a14121b6ca34d62f10cefd2de3ecb4"),
     Release("0.6", "f0a37977385ffa1c70f0ebfcb7963478d0536441"),
     Release("0.7", "d1301216ca4e4363e286e5e145f8de4199c813bb"),
+    Release("0.8", "4b75333ac5eded4ca23d02873569e708b712ce4d"),
 )
 
 
