@@ -8,6 +8,7 @@ import pytest
 
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import UNTRAINED_ROW, print_next, print_results, results_of
+from tokenmill.telemetry import Report
 
 REPORT = json.loads((Path(__file__).parents[1] / "executors/golden" / "quickstart_report.json").read_text())
 
@@ -43,6 +44,17 @@ def test_quickstart_results_are_printed_in_order_within_80_columns(printed):
     titles = ["Documents", "Loss in", "Held-out text", "Multiple choice", "Generated text", "Read"]
     places = [text.index(f"\n{title}") for title in titles]
     assert places == sorted(places)
+
+
+@pytest.mark.parametrize("is_swept", [False, True])
+def test_type_and_not_title_decides_whether_an_earlier_jobs_sentence_is_printed(printed, is_swept):
+    recorded = Report()
+    recorded.warn("Templated items", *(f"Act on item {number}." for number in range(14)))
+    recorded.note("Warnings of the past", "Only a note.")
+    first = {**REPORT["jobs"][0], "is_last": False, "is_swept": is_swept, "figures": recorded.figures}
+    text = printed({**REPORT, "jobs": [first, *REPORT["jobs"][1:]]})
+    assert "Act on item 11.\n  and 2 more rows in the report\n" in text
+    assert "Only a note." not in text
 
 
 @pytest.mark.parametrize(("first_row", "has_ends"), [("unigram", True), (UNTRAINED_ROW, False)])

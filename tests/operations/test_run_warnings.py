@@ -8,11 +8,11 @@ from tokenmill.telemetry import Report
 
 def test_run_warnings_are_deduplicated_across_jobs_and_html_escaped():
     figures = Report()
-    figures.note("Warnings of the sandbox", "The <network> is open.", kind="warning")
+    figures.warn("Sandbox", "The <network> is open.")
     figures.note("Rows", "Only a note.")
     first = {"name": "a", "figures": list(figures.figures), "counters": {}}
-    figures.note("Skipped documents", "doc-1", "doc-2", kind="warning")
-    figures.note("Unchecked documents in b", "Half is unchecked.")
+    figures.warn("Skipped documents", "doc-1", "doc-2")
+    figures.warn("Unchecked documents in b", "Half is unchecked.")
     second = {"name": "b", "figures": figures.figures, "counters": {"skipped_documents/raised": 2}}
     report = {"jobs": [first, second]}
     expected = ["b skipped 2 documents.", "a, b: The <network> is open.", "b: Half is unchecked."]

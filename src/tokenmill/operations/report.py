@@ -42,7 +42,7 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
-from tokenmill.telemetry import Counters
+from tokenmill.telemetry import Counters, is_warning
 
 __all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]
 
@@ -225,7 +225,7 @@ def _list_figures(name: str, result: Mapping[str, Any], *, is_complete: bool) ->
     """
     figures = [dict(figure) for figure in result["figures"]]
     for figure in figures:
-        if figure.get("columns") == ["warning"]:
+        if is_warning(figure):
             figure["rows"] = list({str(row): row for row in figure["rows"]}.values())
     warnings = build_text_warnings(name, result["counters"])
     return figures + warnings + protection_figures(name, result["counters"], is_complete=is_complete)

@@ -4,9 +4,10 @@ The driver prints these results when a run ends, and `tokenmill report` prints t
 
     report.json ──results_of──> figures ──print_results──> text that fits the terminal
 
-A *figure* is a table, plot or list of texts that a job has recorded with ``telemetry.Report``. Figures are
-selected by their titles, so the modules that write them import some of the titles from here. Their texts come
-from models, web pages and users, so control characters are removed before printing.
+A *figure* is a table, plot or list of texts that a job has recorded with ``telemetry.Report``. Every
+warning is a result. Other figures are selected by their titles, so the modules that write them import some of
+the titles from here. Their texts come from models, web pages and users, so control characters are removed
+before printing.
 """
 
 import shlex
@@ -40,6 +41,7 @@ from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.run_folder.task.document_watch import LOST_FILES_TITLE, OTHER_FILES_TITLE, SKIPPED_TITLE
+from tokenmill.telemetry import is_warning
 
 __all__ = ["print_next", "print_results", "results_of"]
 
@@ -68,7 +70,6 @@ _ALWAYS_SHOWN_TABLES = (
     *_SCORE_TABLES,
     "Quality buckets",
     "Agreement with ",
-    "Warnings",
     UNCHECKED_TITLE,
     HITS_TITLE,
     "Options of ",
@@ -100,8 +101,8 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the figures that hold a run's results, each with the name of its ``job``.
 
     The order is losses, tables with the scores first, generated texts, and the verdicts of fine-tuning jobs.
-    A table usually counts as a result if no other job reads its job's outputs, or if its title starts with
-    one of ``_ALWAYS_SHOWN_TABLES``.
+    A table of warnings is always a result. Another table usually counts as one if no other job reads its
+    job's outputs, or if its title starts with one of ``_ALWAYS_SHOWN_TABLES``.
     """
     losses = [{"job": job["name"], **figure} for job in report["jobs"] for figure in _find_loss(job)]
     texts = []
@@ -113,7 +114,7 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
             result = {"job": job["name"], **figure}
             if title in (SKIPPED_TITLE, LOST_FILES_TITLE, OTHER_FILES_TITLE):
                 continue  # `print_results` prints these near the end, with their counts
-            if job.get("is_swept") and not title.startswith("Warnings of "):
+            if job.get("is_swept") and not is_warning(figure):
                 continue  # the title does not name the sweep member, so only the job's section shows it
             if title.startswith(VERDICT_TITLE):
                 verdicts.append(result)
@@ -132,10 +133,10 @@ def results_of(report: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _is_result_table(figure: Mapping[str, Any], job: Mapping[str, Any]) -> bool:
-    """Return whether a figure is a table of one of the last jobs, or a table that is always shown."""
+    """Return whether a figure holds warnings, or is a table of a last job or one that is always shown."""
     if figure["kind"] != "table":
         return False
-    return bool(job["is_last"] or figure["title"].startswith(_ALWAYS_SHOWN_TABLES))
+    return bool(is_warning(figure) or job["is_last"] or figure["title"].startswith(_ALWAYS_SHOWN_TABLES))
 
 
 def _is_duplicate(
@@ -160,7 +161,7 @@ def _drop_replaced_by_scorecard(
     evaluation_jobs = direct_parents | _list_parents(report, direct_parents)
 
     def is_replaced(table: Mapping[str, Any]) -> bool:
-        if table["title"] in (_SCORECARD_TITLE, SCORES_NOTE_TITLE, "Warnings of benchmarks"):
+        if is_warning(table) or table["title"] in (_SCORECARD_TITLE, SCORES_NOTE_TITLE):
             return False
         if table["title"].startswith(CONFUSIONS_TITLE):
             return False
@@ -437,6 +438,7 @@ def _print_table(figure: Mapping[str, Any]) -> None:
         print_heading(figure["title"])
         for row in rows[:_MAX_ROWS]:
             print(_wrap(str(row[0])))
+        _print_num_left_out(rows)
         return
     if not rows or max(len(str(value)) for row in rows for value in row) > _MAX_CELL_CHARS:
         return
@@ -457,8 +459,7 @@ def _print_table(figure: Mapping[str, Any]) -> None:
             for cell, width, is_text in zip(row, widths, column_is_text, strict=False)
         ]
         print("  ".join(["", *aligned]).rstrip())
-    if len(rows) > _MAX_ROWS:
-        print(f"  and {len(rows) - _MAX_ROWS:,} more rows in the report")
+    _print_num_left_out(rows)
 
 
 def _print_hits(figure: Mapping[str, Any]) -> None:
@@ -471,6 +472,11 @@ def _print_hits(figure: Mapping[str, Any]) -> None:
     print(f"  documents  {'list':<10}  entry")
     for entry, kind, count in rows[:_MAX_ROWS]:
         print(f"  {count:>9,}  {kind:<10}  {entry}")
+    _print_num_left_out(rows)
+
+
+def _print_num_left_out(rows: Sequence[Any]) -> None:
+    """Print how many rows of a table come after the ``_MAX_ROWS`` that are shown, if any."""
     if len(rows) > _MAX_ROWS:
         print(f"  and {len(rows) - _MAX_ROWS:,} more rows in the report")
 

@@ -10,8 +10,8 @@ from tokenmill.operations.column_warnings import list_column_warnings
 from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.files import describe_lost_files
-from tokenmill.operations.report_sections.protection import UNCHECKED_TITLE
 from tokenmill.run_folder.task.document_watch import SKIPPED_COUNTER, SKIPPED_TITLE
+from tokenmill.telemetry import find_report_warnings
 
 __all__: list[str] = []
 
@@ -36,17 +36,12 @@ def list_warnings(report: Mapping[str, Any]) -> list[str]:
             skip_warnings.append(f"{job['name']} skipped {counted(count, 'document')}.")
         if lost := describe_lost_files(job):
             skip_warnings.append(f"{lost}.")
-        figures = filter(_has_warnings, [*job["figures"], *consent_figures(job, only_notable=True)])
-        for text in dict.fromkeys(str(cell) for figure in figures for row in figure["rows"] for cell in row):
+        figures = [figure for figure in job["figures"] if figure["title"] != SKIPPED_TITLE]
+        warnings = find_report_warnings([*figures, *consent_figures(job, only_notable=True)])
+        for text in dict.fromkeys(warning.text for warning in warnings):
             jobs_by_text.setdefault(text, []).append(job["name"])
     job_warnings = [f"{', '.join(names)}: {text}" for text, names in jobs_by_text.items()]
     return [*skip_warnings, *job_warnings, *list_column_warnings(report), *language_warnings(report)]
-
-
-def _has_warnings(figure: Mapping[str, Any]) -> bool:
-    if figure["kind"] != "table" or figure["title"] == SKIPPED_TITLE:
-        return False
-    return bool(figure["columns"] == ["warning"] or figure["title"].startswith(UNCHECKED_TITLE))
 
 
 def warnings_html(report: Mapping[str, Any]) -> Html:
