@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill.alignment.task_metrics.tasks import read_tasks
 from tokenmill.cli import app
+from tokenmill.errors import ConfigError
 from tokenmill.recipes.given_inputs.prompt_column import find_trained_prompts
 from tokenmill.recipes.loading import find_recipe, load_edition, load_recipe
 from tokenmill.run_folder.reading import folders_of
@@ -159,6 +160,10 @@ class TestAfterTraining:
     def test_task_metrics_of_second_sft_stage_inherit_columns_of_first_stage(self):
         configs = load_configs("sft", *SECOND_STAGE, "eval_data=valid.jsonl", "keep_best=macro_f1")
         assert configs["sft"]["task_metrics"][0]["options"]["conversations"]["columns"] == TRAINED
+
+    def test_task_metrics_that_are_set_by_hand_are_refused(self):
+        with pytest.raises(ConfigError, match="task_metrics is filled in by tokenmill"):
+            load_configs("sft", *SECOND_STAGE, "jobs.sft.config.task_metrics=[{items: [valid.jsonl]}]")
 
     def test_files_of_a_validation_split_form_one_evaluation_task(self):
         for number, name in enumerate(

@@ -10,10 +10,14 @@ import pytest
 from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_rows
 
 from tokenmill.alignment.examples import Examples
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import read_prompt
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample
+from tokenmill.alignment.reinforcement.rewards import FunctionReward
 from tokenmill.alignment.rows import RowEncoder, RowError
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
 from tokenmill.run_folder.jobs.job import Tolerance
+from tokenmill.tokens.chat.named_columns import NamedColumns
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME
@@ -144,8 +148,9 @@ def test_parquet_csv_and_jsonl_rows_give_the_same_examples(small, tmp_path):
         csv.writer(file, delimiter=";").writerows(
             [["ask", "Completion", "x"], *([*row.values()] for row in ROWS)]
         )
-    config, inputs = {"heldout_share": 0.2, "columns": {"prompt": "ask"}}, small["conversations"]
+    inputs = small["conversations"]
     for name, file_name in (("hub", b"train.parquet"), ("rows.csv", b"rows.csv")):
+        config = {"heldout_share": 0.2, "columns": {"prompt": "ask"} if name == "rows.csv" else {}}
         found = run_job("prepare", config, tmp_path / f"of-{name}", rows=files(tmp_path / name), **inputs)
         one, other = ([Path(each.url).read_bytes() for each in own["examples"]] for own in (found, inputs))
         # A header names the file, and the columns that were given other names.
@@ -220,15 +225,60 @@ def test_each_shard_counts_its_rows_that_are_also_validation_rows(small, tmp_pat
     assert "heldout_examples" not in task.counters.values
 
 
-@pytest.mark.parametrize(("own", "num_warnings"), [("other", 1), ("asked", 0), (None, 0)])
-def test_training_and_evaluation_both_warn_when_column_mapping_hides_an_existing_column(
-    small, tmp_path, own, num_warnings
+@pytest.mark.parametrize(
+    ("kind", "columns", "others", "expected"),
+    [
+        ("conversations", {"completion": "x"}, {"prompt": "1", "completion": "2"}, "u:1$;a:[9$]"),
+        ("conversations", {"completion": "x"}, {"messages": chat("1", "2")}, "u:1$;a:[9$]"),
+        ("conversations", {"prompt": "x"}, {"messages": chat("1", "2")}, "u:9$;a:[2$]"),
+        ("conversations", {"prompt": "x"}, {"messages": chat("9", "2", "3", "4")}, "u:9$;a:[2$];u:3$;a:[4$]"),
+        ("conversations", {"prompt": "x"}, {"instruction": "1", "output": "2"}, "u:9$;a:[2$]"),
+        ("conversations", {"text": "x"}, {"prompt": "1", "completion": "2"}, "$[9$]"),
+        (
+            "preferences",
+            {"prompt": "x"},
+            {"chosen": chat("1", "2"), "rejected": chat("1", "3")},
+            "u:9$;a:[2$]",
+        ),
+        ("labelled", {"completion": "x"}, {"prompt": "1", "chosen": "2", "label": True}, "u:1$;a:[9$]"),
+    ],
+)
+def test_named_column_wins_over_every_other_part_of_a_row(kind, columns, others, expected):
+    assert shown(kind, NamedColumns(columns).apply({"x": "9", **others}))[0] == expected
+
+
+def test_training_and_evaluation_read_the_named_column_but_the_recipes_fallback_yields(small, tmp_path):
+    rows = write_rows(tmp_path / "rows.jsonl", [{"question": "named", "prompt": "own", "completion": "1"}])
+    columns = {"columns": {"prompt": "question"}}
+    [problem] = read_conversations(rows[0], ConversationsConfig(**columns), [])
+    assert problem.query == "named"
+    for expected, options in (("own", {}), ("named", {"fallback_columns": []})):
+        config = {"kind": "prompts", "heldout_share": 0, **columns, **options}
+        written = run_job("prepare", config, tmp_path / expected, **small["conversations"] | {"rows": rows})
+        assert any(f'"prompt":"{expected}"' in Path(each.url).read_text() for each in written["examples"])
+
+
+@pytest.mark.parametrize(
+    ("corrections", "message"),
+    [((None, None), "no row has the column"), ((None, "3"), "no value in the column")],
+)
+def test_rows_are_refused_if_a_draft_would_be_read_for_the_named_column(
+    small, tmp_path, corrections, message
 ):
-    rows = write_rows(tmp_path / "rows.jsonl", [{"task": "asked", "prompt": own, "completion": "1"}])
-    config = {"columns": {"prompt": "task"}}
-    task = task_of(tmp_path / "job", small["conversations"] | {"rows": rows})
-    run_task("prepare", config, task)
-    assert task.counters.values.get("rows_with_shadowed_column", 0) == num_warnings
-    warnings = []
-    list(read_conversations(rows[0], ConversationsConfig(**config), warnings))
-    assert sum("in place of the column" in warning for warning in warnings) == num_warnings
+    rows = [{"prompt": "1", "completion": "2", "corrected": corrected} for corrected in corrections]
+    inputs = small["conversations"] | {"rows": write_rows(tmp_path / "rows.jsonl", rows)}
+    with pytest.raises(InputError, match=f"{message} corrected"):
+        run_job("prepare", {"columns": {"completion": "corrected"}}, tmp_path / "job", **inputs)
+
+
+def test_system_prompt_reaches_judges_and_environments_but_rewards_get_texts():
+    encoder = RowEncoder(tokenizer_with(), as_chat=True, max_tokens=40, system_prompt="0")
+    [example] = encoder.prompts({"prompt": "1"})
+    sample = RewardSample(example.columns, [1], "2", is_finished=True)
+    assert FunctionReward(function=f"{__name__}.gets_texts").scores([sample]) == [1]
+    assert sample.question == "system: 0\n\nuser: 1"
+    assert read_prompt(example.columns) == chat("0", "1", roles=("system", "user"))
+
+
+def gets_texts(prompts, completions, completion_ids):
+    return [float((prompts, completions) == (["1"], ["2"]))]

@@ -189,14 +189,6 @@ def test_gc_keeps_a_superseded_model_import_whose_source_is_deleted_or_changed()
     assert printed.count("last copy") == 2
 
 
-@pytest.mark.not_quick
-def test_plan_warns_when_a_named_prompt_column_hides_an_existing_column():
-    write_rows(Path("rows.jsonl"), [{"task": str(n), "prompt": "a", "completion": "b"} for n in range(20)])
-    words = ["plan", "sft", *(f"--set={each}" for each in SETTINGS), "--prompt-column", "task"]
-    assert "in place of the column" in invoke(*words)
-    assert "in place of the column" not in invoke(*words, "--set=only_columns=[task,completion]", "--check")
-
-
 def test_unreadable_training_rows_are_rejected_before_the_model_is_imported():
     Path("rows.jsonl").write_text('{"ask": "a", "reply": "b"}\n')
     assert "--prompt-column NAME" in tune("bad", code=1)
@@ -222,7 +214,7 @@ def test_plan_checks_columns_of_an_existing_run_and_verdict_advice_mentions_eval
     tune("sft", "eval_data=val.jsonl", "heldout_examples=8", "num_shown_answers=0")
     assert "Add rows to the --eval-data file" in Path("runs/sft/report.json").read_text()
     printed = invoke("plan", "sft", *(f"--set={each}" for each in SETTINGS), "--prompt-column", "Typo")
-    assert "No checked row has the column Typo" in printed
+    assert "no row has the column Typo" in printed
     only = "--set=only_columns=[messages,prompt,completion,tool]"
     assert "the column tool; check" in invoke("plan", "sft", *(f"--set={each}" for each in SETTINGS), only)
 

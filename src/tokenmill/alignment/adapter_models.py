@@ -56,8 +56,7 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
             carried_from=merged.base,
         )
     write_tokenizer(task, merged.tokenizer)
-    if merged.warnings:
-        task.report.note(f"Warnings of {task.job.name}", *merged.warnings, kind="warning")
+    task.report.warn(f"Warnings of {task.job.name}", *merged.warnings)  # `_merge` has logged them
     tensor_files.remove(folder)
 
 

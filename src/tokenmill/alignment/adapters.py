@@ -660,7 +660,7 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     grown_folder = storage.join(task.progress_url, "grown")
     merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
-    _warn(task, merged.warnings)
+    task.warn(*merged.warnings)
     state = merged.state
     if not has_change(task, Change.TUNING_HISTORY):
         tuning = _describe_last_stage(source, find_files(task.inputs("adapter")))
@@ -837,13 +837,6 @@ def _read_history(urls: Mapping[str, str], defaults: PromptDefaults) -> Tuning:
     options = parse_companion(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
     name = str(options.get("base_model_name_or_path") or "")
     return replace(tuning, base_name=name, base_revision=str(options.get("revision") or ""))
-
-
-def _warn(task: Task, warnings: Sequence[str]) -> None:
-    for warning in warnings:
-        task.log.warning("%s", warning)
-    if warnings:
-        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")
 
 
 def _describe_last_stage(source: Checkpoint, urls: Mapping[str, str]) -> dict[str, Any]:

@@ -225,8 +225,8 @@ class TuningConfig(ModelOptions, LoopOptions):
     task_metrics: tuple[Mapping[str, Any], ...] = execution(added(()))
     """The files and evaluation options of the ``--eval-data`` and ``--tasks`` tasks.
 
-    This is filled in when a recipe is loaded. Neither this option nor ``metric_items`` is part of the job's
-    identity.
+    This is filled in when a recipe is loaded, and a recipe that sets it is refused. Neither this option nor
+    ``metric_items`` is part of the job's identity.
     """
     keep_best: bool | str = added(False)
     """Use the weights from the best evaluation as the result, even if that is step 0.

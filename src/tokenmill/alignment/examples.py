@@ -40,6 +40,8 @@ __all__ = [
 PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs", "has_tools")
 """The settings that determine a prompt, in addition to the chat template and the question."""
 _RECORDED_OPTIONS = ("source_weights", "public_weights", "source_rows", "template_date", "max_prompt_tokens")
+MESSAGES_COLUMN = "_messages"
+"""The column with the messages that the policy reads, if a plain ``prompt`` is only the last of them."""
 FORMAT_VERSION = 1
 Kind = Literal["conversations", "preferences", "labelled", "prompts"]
 Order = Callable[[int], npt.NDArray[np.int64]]
@@ -108,6 +110,17 @@ class CutAnswer(Answer):
     def num_context(self) -> int:
         """Number of ids before the first one that is scored."""
         return self.mask.index(1)
+
+
+def read_full_prompt(columns: Mapping[str, Any]) -> str | Sequence[Mapping[str, Any]]:
+    """Return the prompt in an example's columns as the policy reads it, with any system message."""
+    prompt: str | Sequence[Mapping[str, Any]] = columns.get(MESSAGES_COLUMN) or columns["prompt"]
+    return prompt
+
+
+def without_messages(columns: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an example's columns as the user's code gets them."""
+    return {name: value for name, value in columns.items() if name != MESSAGES_COLUMN}
 
 
 def _parse_answer(fields: Mapping[str, Any]) -> Answer:

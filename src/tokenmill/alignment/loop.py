@@ -261,8 +261,7 @@ def _warn_of_few_steps(config: TuningConfig, task: Task, num_steps: int) -> None
         f"Add rows, lower {batch}, or repeat the rows: --steps {2 * MIN_STEPS}, or in a recipe with "
         f"several training jobs --set jobs.{task.job.name}.config.num_steps={2 * MIN_STEPS}"
     )
-    task.log.warning("%s", text)
-    task.report.note(f"Warnings of {task.job.name}", text)
+    task.warn(text)
 
 
 def _step(config: TuningConfig, session: Session, method: Method, step: int, saver: Saver) -> dict[str, Any]:

@@ -157,8 +157,7 @@ class Monitor:
         notes = [
             f"In {count} of {len(records)} steps {warning}." for warning, count in counts.items() if count
         ]
-        if notes:
-            task.report.note(f"Warnings of {task.job.name}", *notes)
+        task.warn(*notes)
         self._add_errors()
         # Show the samples and episodes of the first and the last step.
         for record in records:
@@ -191,8 +190,7 @@ class Monitor:
             notes.append(
                 f"The job's log has {counted(len(counts) - len(commonest), 'further kind')} of error."
             )
-        if notes:
-            self._task.report.note(f"Warnings of the tools of {self._task.job.name}", *notes)
+        self._task.report.warn(f"Warnings of the tools of {self._task.job.name}", *notes)
 
     def _add_episodes(self, step: int) -> None:
         try:

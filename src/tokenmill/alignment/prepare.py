@@ -10,7 +10,7 @@ The rows inherit that stage's prompt settings and column names.
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -42,14 +42,16 @@ from tokenmill.alignment.preparing.truncation import describe_truncation
 from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
+from tokenmill.errors import InputError
 from tokenmill.html.units import counted, percent
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.compatibility import Change, has_change
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens.chat.begun import keep_begun_prompts
-from tokenmill.tokens.chat.row_formats import NAMES, has_column
+from tokenmill.tokens.chat.row_formats import has_column
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -74,7 +76,7 @@ def run(config: PrepareConfig, task: Task) -> None:
 
     Raises:
         ConfigError: the model has no chat template.
-        InputError: more rows are malformed than the job tolerates.
+        InputError: more rows are malformed than the job tolerates, or no row has a named column.
     """
     earlier = read_earlier_stage(task.inputs("earlier_stage"))
     written_config = config
@@ -102,6 +104,9 @@ def run(config: PrepareConfig, task: Task) -> None:
             task.counters.add("heldout_examples" if is_heldout else "train_examples")
             if not is_heldout and len(shown) < _NUM_SHOWN:
                 shown.append(example)
+        if task.shard.index == 0 and list_named_columns(config):
+            folder = open_job_folder(task)
+            check_named_columns(config, folder.plan() if folder.has_plan() else [task.shard])
         if origin.get("has_tools") is False or not has_change(task, Change.EXAMPLE_FACTS):
             origin.pop("has_tools", None)  # keeps such files byte-identical to those of earlier releases
         with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
@@ -117,9 +122,7 @@ def run(config: PrepareConfig, task: Task) -> None:
             task.report.note(f"Options of {task.job.name}", note)
         uses_other_loss = choose_loss_on(config, tokenizer) != config.loss_on
         no_blocks = NO_BLOCKS_WARNING if uses_other_loss else ""
-        for warning in filter(None, (no_blocks, describe_turn_end(config, tokenizer))):
-            task.log.warning("%s", warning)
-            task.report.note(f"Warnings of {task.job.name}", warning)
+        task.warn(*filter(None, (no_blocks, describe_turn_end(config, tokenizer))))
 
 
 def try_rows(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> tuple[int, Tuning]:
@@ -145,22 +148,36 @@ def list_warnings(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> li
     return [turn_end, *warnings] if turn_end else warnings
 
 
-def find_absent_columns(config: PrepareConfig, task: Task) -> list[str]:
-    """Return the columns that the config names but that no row of the shard has.
-
-    This checks the prompt column, the completion column and ``only_columns``.
-    """
-    named = {standard: config.columns.get(standard, standard) for standard in ("prompt", "completion")}
-    # A standard name, such as ``question``, is only a preference of the recipe, and may be absent.
-    absent = [column for standard, column in named.items() if column not in NAMES[standard]]
-    absent += [name for name in config.only_columns if name not in absent]
-    pieces = (*task.inputs("rows"), *task.inputs("heldout_rows"))
-    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account(), config.only_columns):
-        with contextlib.suppress(RowError):  # the job reports malformed rows
-            absent = [name for name in absent if not has_column(row, name)]
-        if not absent:
-            break
+def find_absent_columns(config: PrepareConfig, shards: Iterable[Shard], names: Iterable[str]) -> list[str]:
+    """Return those of the column ``names`` that no row has. Reading stops once all are found."""
+    absent = list(names)
+    for shard in shards:
+        for piece in (*shard.inputs.get("rows", ()), *shard.inputs.get("heldout_rows", ())):
+            if not absent:
+                return []
+            for _, row in read_chat_rows(
+                [piece], config.reader, config.columns, Account(), config.only_columns
+            ):
+                with contextlib.suppress(RowError):  # the job reports malformed rows
+                    absent = [name for name in absent if not has_column(row, name)]
+                if not absent:
+                    break
     return absent
+
+
+def list_named_columns(config: PrepareConfig) -> list[str]:
+    """Return the rows' names of the columns that the user has named."""
+    return [name for standard, name in config.columns.items() if standard not in config.list_fallbacks()]
+
+
+def check_named_columns(config: PrepareConfig, shards: Iterable[Shard]) -> None:
+    """Raise InputError if no row has a column that the user has named, so that another would be read."""
+    if absent := find_absent_columns(config, shards, list_named_columns(config)):
+        raise InputError(
+            f"no row has the column {absent[0]}",
+            where="columns",
+            fix="correct the name, or omit it to read the columns with the standard names",
+        )
 
 
 def write_tokenizer(task: Task, tokenizer: Tokenizer) -> None:

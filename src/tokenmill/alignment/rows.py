@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
-from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.examples import MESSAGES_COLUMN, Answer, Example
 from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.tokenized_rows import (
     LABELLED_PADDING_NOTE,
@@ -206,7 +206,9 @@ class RowEncoder:
             messages = [*self._opening(source, turns), *turns]
             chat = self._build_chat(source, messages, is_prompt=True)
             if len(messages) > 1 or not isinstance(prompt, str):
-                columns["prompt"] = [message.as_dict() for message in chat.messages]
+                # The type of `prompt` decides whether rewards get texts or messages, so a text stays a text.
+                column = MESSAGES_COLUMN if isinstance(prompt, str) else "prompt"
+                columns[column] = [message.as_dict() for message in chat.messages]
             template_inputs = {"tools": list(chat.tools), "chat_template_kwargs": dict(chat.options)}
             columns |= {name: value for name, value in template_inputs.items() if value or name in columns}
             return [Example(self._check_length(prompt_ids(self._tokenizer, chat)), (), columns)]

@@ -265,6 +265,18 @@ def describe_new_mtp(num_stored: int, depth: int) -> str:
     return f"the model has only {num_stored} of {depth} MTP layers, so the others are initialized randomly"
 
 
+def refuse_other_tokenizer(where: str, expected: str, got: str, prefix: str) -> ConfigError:
+    """Return the error for token shards of another tokenizer than the checkpoint's."""
+    return ConfigError(
+        "the token shards were made with another tokenizer than the model that training starts from",
+        where=where,
+        expected=expected,
+        got=got,
+        fix="tokenize with the model's tokenizer: tokenmill run tokens --tokenizer MODEL; or, if both give "
+        f"the same ids or the model is to learn the new ones: --set {prefix}.allow_other_tokenizer=true",
+    )
+
+
 def refuse_state_of_weights(where: str, prefix: str) -> ConfigError:
     """Return the error for ``start: state`` with a checkpoint that no pretraining run wrote."""
     return ConfigError(

@@ -40,8 +40,15 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     """Return the recipe with the option ``task_metrics`` set in its fine-tuning jobs.
 
     Raises:
-        ConfigError: ``keep_best`` names a metric that is not measured.
+        ConfigError: ``keep_best`` names a metric that is not measured, or ``task_metrics`` is set by hand.
     """
+    for job in recipe.jobs:
+        if job.kind.is_tuning and job.kind.is_built_in and job.config.get(TASKS_OPTION):
+            raise ConfigError(
+                f"{TASKS_OPTION} is filled in by tokenmill, and cannot be set",
+                where=f"jobs.{job.name}.config.{TASKS_OPTION}",
+                fix="remove it, and name the files to score with --eval-data FILE or --tasks FILE",
+            )
     if not draft.need_inputs:
         return recipe
     section = draft.benchmarks or {}

@@ -51,8 +51,7 @@ class CallbackCalls:
                 "different set of weights, as schedule-free optimizers do. The edit does not apply to the "
                 "held-out loss or to the checkpoint's model; if it must, choose another optimizer.kind."
             )
-            self._task.log.warning("%s", text)
-            self._task.report.note(f"Edited weights of {self._task.job.name}", text, kind="warning")
+            self._task.warn(text)
         self._has_edited = True
         self._learner.weights.edit(function, names)
 

@@ -211,6 +211,11 @@ class TrainerConfig(LoopOptions):
     ``weights`` loads only the weights. ``state`` also loads the optimizer state, the step and the data
     position, and so branches the run that wrote the checkpoint.
     """
+    allow_other_tokenizer: bool = execution(added(False))
+    """With ``start: weights``, accept token shards of the same vocabulary size from another tokenizer.
+
+    The checkpoint's embeddings are right for them only if both tokenizers give every token the same id.
+    """
     bigram_init_steps: int = fixed(added(0))
     """Steps that fit the embedding and the output layer to the text's bigram counts before training.
 

@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import plain
 from tokenmill.errors import InputError
-from tokenmill.models.continued import changed_model
+from tokenmill.models.continued import changed_model, refuse_other_tokenizer
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -113,6 +113,8 @@ class TrainingData:
         )
         is_padded = (has_same_tokenizer or config.pad_vocab) and vocab_size > shards[0].vocab_size
         check_tokenizer(shards, vocab_size=0 if is_padded else vocab_size)
+        if start_model and not (has_same_tokenizer or config.allow_other_tokenizer):
+            _check_start_tokenizer(config, start_model.tokenizer_sha256, shards[0])
 
         # Build the loader and the held-out stream.
         is_remote = not all(storage.is_local(shard.url) for shard in shards)
@@ -289,6 +291,15 @@ def open_data(
     microbatch_counts = {stage.batch_size // (config.microbatch_size * dp) for stage in config.batches.stages}
     check(config.parallel, data.model, seq_len=config.seq_len, num_microbatches=sorted(microbatch_counts))
     return data
+
+
+def _check_start_tokenizer(config: TrainerConfig, start_sha256: str, shard: TokenSource) -> None:
+    """Refuse a shard whose tokenizer differs from the checkpoint's, unless either is unknown."""
+    if (
+        config.start == "weights" and start_sha256 and shard.tokenizer_sha256
+    ):  # the checkpointer checks a state
+        expected, got = (f"tokenizer {sha256[:12]}" for sha256 in (start_sha256, shard.tokenizer_sha256))
+        raise refuse_other_tokenizer(shard.url, expected, got, "jobs.JOB.config")
 
 
 def _check_inputs(config: TrainerConfig, task: Task) -> None:

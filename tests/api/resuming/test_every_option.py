@@ -83,7 +83,6 @@ VALUES = {
     "shuffle_len": 32,
     "skip_samples": "13",
     "skip_steps": "4",
-    "task_metrics": [{"items": []}],
     "trackers": ["tensorboard"],
     "value_clip": 0.0001,
     "vocab_size": 312,
@@ -133,9 +132,7 @@ ONLY_PLANNED = {
     "parallel.chunks_per_rank": f"{_TWO_RANKS} --set=jobs.train.config.parallel.pipeline=interleaved",
 }
 """Options that need further ranks, jobs, a compiler or a better model, with the flags that go with them."""
-REFUSED_IN_TUNING = {"parallel.compile", "optimizer.z_loss"}
-UNREPORTED = {"task_metrics"}
-"""Options that are derived from other options and are no part of the identity, so no message lists them."""
+REFUSED_IN_TUNING = {"parallel.compile", "optimizer.z_loss", "task_metrics"}
 
 
 def build_config(kind):
@@ -263,11 +260,7 @@ def test_option_changed_at_resume_has_its_declared_effect_on_the_weights(
         printed = tokenmill(command)
     folder = folders_of(str(run))["train"]
     is_same_job = folder.folder_name == folders_of(str(stopped))["train"].folder_name
-    if key in UNREPORTED:
-        assert is_same_job
-        assert values.plain(folder.job.config[key]) == new_value
-        assert "its config has changed" not in printed
-    elif is_same_job:
+    if is_same_job:
         assert "it stays the same job" in printed
     else:
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on: {key}" in printed

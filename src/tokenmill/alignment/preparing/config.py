@@ -11,6 +11,7 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import lower_limit
+from tokenmill.tokens.chat.named_columns import NamedColumns
 
 __all__: list[str] = []
 
@@ -87,7 +88,12 @@ class PrepareConfig:
     and reasoning.
     """
     columns: Mapping[str, str] = field(default_factory=dict)
-    """For rows that lack a standard column, the column to read instead, as in ``{prompt: task.text}``."""
+    """The column to read in place of a standard column, as in ``{prompt: task.text}``."""
+    fallback_columns: tuple[str, ...] | None = added(None)
+    """The keys of ``columns`` that apply only to rows without the standard column.
+
+    null: ``prompt`` if prompts are read from ``question``, as in the recipe ``grpo``, and otherwise none.
+    """
     only_columns: tuple[str, ...] = added(())
     """The columns to read, by their names in the files. Empty: all columns."""
     chat_template_kwargs: Mapping[str, Any] | None = added(None)
@@ -156,6 +162,16 @@ class PrepareConfig:
     def cuts_rows(self) -> bool:
         """Whether rows may be truncated."""
         return self.truncation != "none" or self.max_prompt_tokens > 0
+
+    def list_fallbacks(self) -> tuple[str, ...]:
+        """Return the keys of ``columns`` that yield to a row's standard column."""
+        if self.fallback_columns is not None:
+            return self.fallback_columns
+        return ("prompt",) if self.kind == "prompts" and self.columns.get("prompt") == "question" else ()
+
+    def build_named_columns(self) -> NamedColumns:
+        """Return the object that applies ``columns`` to the rows of an input."""
+        return NamedColumns(self.columns, self.list_fallbacks())
 
     def parse_date(self) -> datetime.datetime | None:
         """Return ``template_date`` as a datetime, or None if it is not set."""

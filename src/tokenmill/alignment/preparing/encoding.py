@@ -25,7 +25,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.tokens.chat.row_formats import SHADOWED_COLUMN_WARNING, Row, has_shadowed_column, renaming
+from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -62,7 +62,6 @@ ROW_WARNINGS = {
     **{f"heldout_rows_with_other_{name}": text for name, text in OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
     "rows_with_unused_label": UNUSED_LABEL_WARNING,
-    "rows_with_shadowed_column": SHADOWED_COLUMN_WARNING,
     "rows_with_unused_ids": UNUSED_IDS_WARNING,
     "rows_with_empty_question": EMPTY_QUESTION_WARNING,
 }
@@ -123,6 +122,7 @@ def encode_rows(
         keep_flawed_rows=config.keep_flawed_rows,
     )
     encode = getattr(encoder, config.kind)
+    named_columns = config.build_named_columns()
     counts = Counter[str]()
     first_errors = dict[str, str]()
     for location, raw_row, num_copies in _take_rows(task, pieces, read):
@@ -130,9 +130,7 @@ def encode_rows(
             _note_limit(config, task)
             break
         try:
-            if has_shadowed_column(raw_row, config.columns):
-                encoder.notes[SHADOWED_COLUMN_WARNING] += 1
-            with renaming(raw_row, config.columns) as row:
+            with named_columns.reading(raw_row, location) as row:
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 examples = encode(_without_learned_label(config, row))
                 question = find_question(config, row, location, is_given=is_given)

@@ -46,7 +46,9 @@ def inherit(config: PrepareConfig, task: Task, earlier: PromptDefaults) -> Prepa
     """Return the config with the earlier stage's values filled in wherever it has none."""
     if not config.inherit_prompt:
         return config
-    config = replace(config, columns={**config.columns, **_inherit_columns(config, task, earlier)})
+    if columns := _inherit_columns(config, task, earlier):
+        fallbacks = (*config.list_fallbacks(), *columns)
+        config = replace(config, columns={**config.columns, **columns}, fallback_columns=fallbacks)
     if not config.as_chat:
         return config
     options = {**earlier.options, **(config.chat_template_kwargs or {})}
@@ -86,7 +88,12 @@ def list_trained_columns(config: PrepareConfig, task: Task, earlier: PromptDefau
     columns = dict(earlier.columns) if config.inherit_prompt else {}
     row = _read_first_row(config, task, config.columns) if config.columns else {}
     with contextlib.suppress(RowError):  # the job reports malformed rows
-        named = {standard: column for standard, column in config.columns.items() if has_column(row, column)}
+        unused = [standard for standard in config.list_fallbacks() if row.get(standard) is not None]
+        named = {
+            standard: column
+            for standard, column in config.columns.items()
+            if has_column(row, column) and standard not in unused
+        }
         published = PublishedRow(row)
         if any(
             standard not in NAMES or published.name(standard) != column for standard, column in named.items()
@@ -100,12 +107,11 @@ def _inherit_columns(config: PrepareConfig, task: Task, earlier: PromptDefaults)
     if not earlier.columns:
         return {}
     row = _read_first_row(config, task, {**earlier.columns, **config.columns})
-    # A standard name, such as ``question``, is only a preference of the recipe. Any other name comes from the
-    # user.
+    # A fallback, such as ``question``, is only a preference of the recipe.
     user_columns = {
         standard: column
         for standard, column in config.columns.items()
-        if column not in NAMES.get(standard, ()) or has_column(row, column)
+        if standard not in config.list_fallbacks() or has_column(row, column)
     }
     return find_fitting_columns(row, earlier.columns, user_columns, [_ANSWER_COLUMNS[config.kind]])
 

@@ -144,10 +144,7 @@ class WeightedSources:
         limits, self.num_rows = self._count_and_choose() if self._sampled else ([], {})
         self._limits = dict(zip(self._sampled, limits, strict=True))
         if task.shard.index == 0:
-            warning = "; ".join(describe_left_out(self.weights, self.num_rows))
-            if warning:
-                task.log.warning("%s", warning)
-                task.report.note(f"Warnings of {task.job.name}", warning)
+            task.warn(*describe_left_out(self.weights, self.num_rows))
 
     def read(self, pieces: Sequence[Piece], account: Account) -> Iterator[tuple[str, Row, str, int]]:
         """Yield each row's location, its columns, its source and its number of copies, which may be 0."""

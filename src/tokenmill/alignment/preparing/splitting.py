@@ -36,7 +36,7 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.storage import paths
-from tokenmill.tokens.chat.row_formats import Row, renamed
+from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
@@ -103,9 +103,7 @@ def _prefer_given_rows(config: PrepareConfig, task: Task, files: RowFiles) -> Pr
     if files.has_given and config.num_heldout_rows:
         config = replace(config, num_heldout_rows=0)
         if task.shard.index == 0:
-            note = "num_heldout_rows has no effect, since validation rows are given"
-            task.log.warning("%s", note)
-            task.report.note(f"Warnings of {task.job.name}", note)
+            task.warn("num_heldout_rows has no effect, since validation rows are given")
     return replace(config, heldout_share=0.0) if files.validation else config
 
 
@@ -183,10 +181,11 @@ def _read_questions(
 ) -> Questions:
     """Yield the question of each row, stopping once ``max_total_tokens`` is amply covered."""
     characters_left = _SURVEYED_CHARACTERS * config.max_total_tokens / task.num_shards
+    named_columns = config.build_named_columns()
     for location, row in rows:
         task.signs += 1
         with contextlib.suppress(RowError):
-            yield find_question(config, renamed(row, config.columns), location, is_given=is_given), is_given
+            yield find_question(config, named_columns.apply(row), location, is_given=is_given), is_given
         if config.max_total_tokens and not is_given:
             characters_left -= min(len(str(row)), config.max_tokens) * (1 - config.heldout_share)
         if characters_left < 0:

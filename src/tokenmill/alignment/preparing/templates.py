@@ -133,6 +133,4 @@ def report_date(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None
         task.log.info("%s", note)
         task.report.note(f"Options of {task.job.name}", note)
     elif config.template_date:
-        note = f"{key} has no effect, since the chat template does not call strftime_now"
-        task.log.warning("%s", note)
-        task.report.note(f"Warnings of {task.job.name}", note)
+        task.warn(f"{key} has no effect, since the chat template does not call strftime_now")

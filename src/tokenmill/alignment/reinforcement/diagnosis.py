@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from tokenmill.alignment.examples import Example
+from tokenmill.alignment.examples import Example, read_full_prompt
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.episodes import episodes_of, list_episodes
 from tokenmill.alignment.reinforcement.mixture.members import NAME_COLUMN, CustomTools
@@ -213,7 +213,7 @@ def list_turns(sample: RewardSample) -> list[dict[str, str]]:
 
     If there are too many turns or a text is too long, the middle is left out.
     """
-    prompt = sample.columns["prompt"]
+    prompt = read_full_prompt(sample.columns)
     messages = [{"role": "prompt", "content": prompt}] if isinstance(prompt, str) else list(prompt)
     messages += sample.episode.messages if sample.episode else [{"role": "assistant", "content": sample.text}]
     turns = [turn for message in messages for turn in _split_message(message)]

@@ -479,8 +479,7 @@ class OnPolicy:
             "token. vLLM may not be loading all new weights; see its output in the sampler's log"
         )
         if task.rank == 0:
-            task.log.warning("%s", text)
-            task.report.note(f"Sampler of {task.job.name}", text)
+            task.warn(text)
 
     def _unmasked(self, samples: Sequence[RewardSample], step: int) -> list[bool]:
         """Return whether each answer contributes to the loss.

@@ -5,7 +5,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.examples import Answer, Example, read_full_prompt, without_messages
 from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
 from tokenmill.tokens.chat.formats import reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, Message
@@ -46,8 +46,8 @@ class RewardSample(NamedTuple):
 
     @property
     def question(self) -> str:
-        """The prompt as plain text."""
-        prompt = self.columns["prompt"]
+        """The prompt as plain text, with any system message."""
+        prompt = read_full_prompt(self.columns)
         if isinstance(prompt, str):
             return prompt
         return "\n\n".join(f"{message['role']}: {message.get('content') or ''}" for message in prompt)
@@ -70,7 +70,7 @@ def samples_of(examples: Sequence[Example], tokenizer: Tokenizer) -> list[Reward
                     RewardSample(row, ids, answer_text, is_finished, content, None, reply.problems, message)
                 )
             else:
-                episode_row = {**row, "prompt": episode.prompt}
+                episode_row = {**without_messages(row), "prompt": episode.prompt}
                 content = episode.content
                 samples.append(
                     RewardSample(
@@ -123,7 +123,7 @@ def encode_as_published(reader: Tokenizer, sample: RewardSample, *, is_text: boo
     ``reader`` is that model's tokenizer. The answer is scored at its last token that is not padding.
     ``is_text`` says that the policy continued the prompt as plain text, without a chat template.
     """
-    prompt = sample.columns["prompt"]
+    prompt = read_full_prompt(sample.columns)
     answer = _RESERVED.sub("", sample.final)
     if is_text or not reader.special.chat_template:
         ids = list(prompt_ids(reader, sample.question + ("" if is_text else "\n\n") + answer))

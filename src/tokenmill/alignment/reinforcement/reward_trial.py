@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Protocol, runtime_checkable
 
 from tokenmill import storage
-from tokenmill.alignment.examples import Example, tokenizer_sha256_of
+from tokenmill.alignment.examples import Example, tokenizer_sha256_of, without_messages
 from tokenmill.alignment.prepare import PrepareConfig
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.formats.reading import Account
@@ -19,7 +19,7 @@ from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.run_folder.ledger import input_files
-from tokenmill.tokens.chat.row_formats import PublishedRow, RowError, renamed, row_errors
+from tokenmill.tokens.chat.row_formats import PublishedRow, RowError, row_errors
 
 __all__: list[str] = []
 
@@ -69,7 +69,9 @@ def read_example_rows(files: Mapping[str, str]) -> Iterator[Row]:
         for url in (url for url, name in names.items() if name.startswith(split)):
             tokenizer_sha256_of(url)  # raises an error if this is not an examples file
             with storage.open_input(url) as file:
-                rows = (Example.parse(line).columns for line in itertools.islice(file, 1, None))
+                rows = (
+                    without_messages(Example.parse(line).columns) for line in itertools.islice(file, 1, None)
+                )
                 yield from (row for row in rows if "prompt" in row)
 
 
@@ -103,7 +105,7 @@ def _predict_columns(row: Row, config: PrepareConfig) -> Row | None:
     """Predict the columns that ``RowEncoder.prompts`` keeps of a row, or None if it drops the row."""
     try:
         with row_errors():
-            source = PublishedRow(renamed(row, config.columns), as_chat=config.as_chat)
+            source = PublishedRow(config.build_named_columns().apply(row), as_chat=config.as_chat)
             columns = {**source.reward_columns(), "prompt": source.prompt()}
     except RowError:
         return None

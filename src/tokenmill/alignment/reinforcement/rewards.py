@@ -20,7 +20,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from tokenmill.alignment.examples import Example
+from tokenmill.alignment.examples import Example, without_messages
 from tokenmill.alignment.joined_answers import keep_last_sequences
 from tokenmill.alignment.planning.work import HeldModel
 from tokenmill.alignment.preferences.reward_model import scored_at_end
@@ -59,7 +59,7 @@ from tokenmill.evaluation.grading.rewards import (
     check_signature,
     find_needed_columns,
 )
-from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
+from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, check_no_refusals
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.faults import MAX_JUDGE_REFUSED_SHARE
@@ -184,7 +184,7 @@ class FunctionReward:
         episodes = [sample.episode for sample in samples if sample.episode]
         if episodes:
             answers["environments"] = [SimpleNamespace(**episode.attributes) for episode in episodes]
-        rows = [sample.columns for sample in samples]
+        rows = [without_messages(sample.columns) for sample in samples]
         texts = [sample.text for sample in samples]
         return call_reward(self.function, rows, answers, texts, TrainingError, "training", context)
 
@@ -350,7 +350,9 @@ class JudgeReward:
 
     def _write_case(self, sample: RewardSample) -> str:
         turns = sample.episode.messages if sample.episode else ()
-        return write_case(self.template, sample.columns, sample.question, sample.final, turns)
+        return write_case(
+            self.template, without_messages(sample.columns), sample.question, sample.final, turns
+        )
 
     def scores(
         self,
@@ -468,6 +470,7 @@ class Rewards:
             f"reward_{index}_{reward.kind}": (reward.weight, self._score_unfailed(reward, examples, samples))
             for index, reward in enumerate(self._rewards)
         }
+        check_no_refusals()
         environment_scores = [sample.episode.score if sample.episode else None for sample in samples]
         weighted_scores["reward_environment"] = (1.0, environment_scores)
         names = [f"reward/{name}" for name in (*name_terms(self._rewards), "environment")]

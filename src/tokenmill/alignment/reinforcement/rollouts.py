@@ -39,6 +39,7 @@ from tokenmill.alignment.session import Session, load_dated_tokenizer
 from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
 from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
+from tokenmill.evaluation.grading.sandbox import check_no_refusals
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -456,6 +457,7 @@ class _Sampler:
             wanted = replace(SampleRequest(**request), environment=self._environment)
             sampled = self._policies[version](wanted, part)  # vLLM reads the policy's files only now
             wanted.check_episodes(sampled)  # before storing them, or a resumed trainer would read them again
+            check_no_refusals()
         except (TokenmillError, OSError) as error:
             if part in folder.missing(step):
                 raise

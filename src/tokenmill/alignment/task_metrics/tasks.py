@@ -18,7 +18,7 @@ from tokenmill.evaluation.classification import MACRO_F1, are_labels
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.checkers import choose_checker
 from tokenmill.evaluation.grading.tool_calls import load_calls
-from tokenmill.evaluation.tasks.conversations import rename_task
+from tokenmill.evaluation.tasks.file_names import rename_task
 from tokenmill.evaluation.tasks.items import REPLY, Item, Problem, list_whole_files
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.operations.curves.labels import TASK_PREFIX
@@ -99,6 +99,8 @@ def _read_source(source: TaskSource, max_items: int, notes: list[str]) -> Iterat
         manager.benchmarks.clear()
     by_name: dict[str, list[Question]] = defaultdict(list)
     file_names = set()
+    if not source.name:  # a source with a name pools its files
+        manager.name_tasks(list_whole_files(source.items))
     for url in source.items:
         pieces = list_whole_files([url])
         if not pieces:

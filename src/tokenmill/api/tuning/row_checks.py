@@ -160,7 +160,9 @@ def _check_job(
     """Make examples from a job's rows as a trial, raise any error, and pass the warnings to ``warn``."""
     from tokenmill.alignment.prepare import (  # deferred: few recipes get here
         PrepareConfig,
+        check_named_columns,
         find_absent_columns,
+        list_named_columns,
         list_warnings,
         try_rows,
     )
@@ -178,6 +180,7 @@ def _check_job(
         job = replace(job, tolerance=replace(job.tolerance, broken_share=share))
         options = replace(options, max_total_tokens=_SAMPLE_TOKENS, source_weights=None)
     shard = Shard(index=0, inputs={"rows": _first_pieces(files), "heldout_rows": _find_small_heldout(node)})
+    has_all_heldout = bool(shard.inputs["heldout_rows"]) or "heldout_rows" not in node.sources
     silent = logging.Logger("rows", logging.CRITICAL)  # the real job will report the rows that it drops
     with tempfile.TemporaryDirectory(prefix="tokenmill-rows-") as folder:
         task = Task(job=job, shard=shard, num_shards=1, attempt="check", job_url=folder, log=silent)
@@ -185,23 +188,24 @@ def _check_job(
         options = inherit(given_options, task, inherited_prompt or PromptDefaults())
         try:
             num_heldout, row_facts = try_rows(options, task, tokenizer)
+            if not is_sample and has_all_heldout:
+                check_named_columns(options, [shard])
         except TokenmillError as error:
             if inherited_prompt is None and "no_column" in error.got:  # the earlier stage may name the column
                 return
             error.scope_fix(FixScope(job=job.name))
             raise
-    for name in find_absent_columns(options, task):
-        if name in options.columns.values():
-            warn(f"No checked row has the column {name}, so a column with a standard name is read instead")
-        else:
-            warn(f"No checked row has the column {name}; check only_columns, unless other rows have it")
+    for name in find_absent_columns(options, [shard], list_named_columns(options)):
+        warn(f"No checked row has the column {name}, so the job will fail unless other rows have it")
+    for name in find_absent_columns(options, [shard], options.only_columns):
+        warn(f"No checked row has the column {name}; check only_columns, unless other rows have it")
     if inherited := describe_inherited(given_options, options):
         warn(inherited)
     if inherited_prompt is not None and inherited_prompt.expects_tools and not row_facts.has_tools:
         warn(TOOLS_WARNING)
     for warning in list_warnings(options, task, tokenizer):
         warn(warning)
-    if not is_sample and (shard.inputs["heldout_rows"] or "heldout_rows" not in node.sources):
+    if not is_sample and has_all_heldout:
         _check_heldout(options, task, num_heldout, warn)
 
 

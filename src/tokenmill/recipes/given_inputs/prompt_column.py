@@ -1,7 +1,7 @@
 """Choose the column that a job reads when its file has no column ``text``.
 
 Readers of documents expect the column ``text``, but files of prompts and of conversations name their columns
-differently. ``recipes.stages`` runs this pass, which reads the first row of local files.
+differently. ``recipes.stages`` runs these passes, which read the first row of local files.
 ``tokenmill generate`` uses the same functions.
 """
 
@@ -15,6 +15,7 @@ from typing import Any
 from tokenmill.errors import TokenmillError
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.compatibility import Change, has_change
 
 __all__: list[str] = []
@@ -60,6 +61,30 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
             _log.warning("job %s reads the column %s, since its rows have no text column", name, column)
         new_options = {**options, "reader": {**reader, "text_key": column}}
         draft = draft.with_job(name, {**job, "config": new_options})
+    return draft
+
+
+def prefer_named_question(draft: RecipeDraft) -> RecipeDraft:
+    """Let ``--prompt-column question`` win over a column ``prompt`` in the jobs that prepare prompts.
+
+    Recipes such as ``grpo`` name the same column as a mere fallback, so the typed name has to be marked. A
+    job whose local rows have no column ``prompt`` needs no mark, and so keeps its identity.
+    """
+    for name, job in draft.jobs.items():
+        options = read_mapping(job, "config")
+        is_question = read_mapping(options, "columns").get("prompt") == "question"
+        if not is_question or options.get("kind") != "prompts" or not draft.is_built_in_for(name, "examples"):
+            continue
+        if not any(keys == ("config", "columns", "prompt") for keys, _ in find_job_overrides(draft, name)):
+            continue
+        reader = read_mapping(options, "reader")
+        paths = paths_of(draft.inputs.get(str(draft.inputs_of(name).get("rows"))))
+        first_rows = [
+            _read_first_row(path, _PROMPT_COLUMNS, reader.get("sheet", ""), reader.get("encoding", ""))
+            for path in paths
+        ]
+        if not first_rows or any(not row or _match_column(row, ("prompt",)) for row in first_rows):
+            draft = draft.with_job(name, {**job, "config": {"fallback_columns": [], **options}})
     return draft
 
 

@@ -8,7 +8,7 @@ Evaluation and later training stages all apply them to a new file by the same ru
     otherwise, trained columns supply all that it lacks    ──▶ use only those columns
 
 A command that reads only prompts needs no answer columns. A column with exactly its standard name, such as
-``prompt``, is never replaced.
+``prompt``, is never replaced by a trained column.
 """
 
 from collections.abc import Mapping, Sequence

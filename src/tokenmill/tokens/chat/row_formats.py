@@ -84,15 +84,16 @@ class RowError(Exception):
     """A row cannot be used as an example. The arguments are a short reason and an explanation."""
 
 
-class _NoColumnError(RowError):
+class NoColumnError(RowError):
     """A row that lacks the column ``wanted``."""
 
     wanted = ""
 
 
-def _refuse_columns(row: Row, wanted: str) -> RowError:
+def refuse_columns(row: Row, wanted: str) -> RowError:
+    """Return the error for a row that lacks the column ``wanted``."""
     present = ", ".join(name for name, value in row.items() if value is not None) or "none"
-    error = _NoColumnError("no_column", f"no {wanted}; its columns: {present}")
+    error = NoColumnError("no_column", f"no {wanted}; its columns: {present}")
     error.wanted = wanted
     return error
 
@@ -102,22 +103,22 @@ def renaming(row: Row, columns: Mapping[str, str]) -> Iterator[Row]:
     """Yield ``renamed(row, columns)``, and report a missing column by the name that the user gave."""
     try:
         yield renamed(row, columns)
-    except _NoColumnError as error:
+    except NoColumnError as error:
         absent = [
             f"column {column_name}" for column_name in columns.values() if not has_column(row, column_name)
         ]
-        raise _refuse_columns(row, " or ".join(absent) or error.wanted) from None
+        raise refuse_columns(row, " or ".join(absent) or error.wanted) from None
 
 
 def has_column(row: Row, name: str) -> bool:
     """Return whether a row has a value under a name, as ``renamed`` reads it."""
-    return _at(row, name) is not None
+    return read_column(row, name) is not None
 
 
 def has_shadowed_column(row: Row, columns: Mapping[str, str]) -> bool:
     """Return whether ``renamed`` ignores a user-named column in favour of one with the standard name."""
     return any(
-        row.get(standard) is not None and _at(row, name) not in (None, row[standard])
+        row.get(standard) is not None and read_column(row, name) not in (None, row[standard])
         for standard, name in columns.items()
     )
 
@@ -212,7 +213,7 @@ class PublishedRow:
         """Return the text or messages in the first of the given columns that the row has."""
         standard = next((column for column in usual if self.name(column)), None)
         if standard is None:
-            raise _refuse_columns(self._row, " or ".join(usual))
+            raise refuse_columns(self._row, " or ".join(usual))
         if standard not in self._contents:
             self._contents[standard] = self._content(standard)
         return self._contents[standard]
@@ -278,7 +279,8 @@ class PublishedRow:
 
     def reward_columns(self) -> dict[str, Any]:
         """Return all columns for reward functions, with verl's ground truth as a default ``answer``."""
-        return renamed(self._row, {"answer": "reward_model.ground_truth"})
+        has_answer = self._row.get("answer") is not None
+        return renamed(self._row, {} if has_answer else {"answer": "reward_model.ground_truth"})
 
     def calls(self) -> Content | None:
         """Return the assistant's turn of an xLAM row, whose ``answers`` are tool calls, or else None."""
@@ -352,15 +354,14 @@ def renamed(row: Row, columns: Mapping[str, str]) -> dict[str, Any]:
     """Return a row in which the given columns also appear under their standard names.
 
     ``columns`` maps a standard name to the row's own name, where ``a.b`` is the key ``b`` of the column
-    ``a``. A column that is mapped to ``label`` may hold 0 and 1.
+    ``a``. A given column replaces the row's column with the standard name, unless it is null. A column that
+    is mapped to ``label`` may hold 0 and 1.
 
     >>> renamed({"info": {"q": "Why?"}, "good": 0}, {"prompt": "info.q", "label": "good"})["label"]
     False
     """
-    values = {standard: _at(row, name) for standard, name in columns.items()}
-    result = {standard: value for standard, value in values.items() if value is not None}
-    # The row's own columns win, unless they are null.
-    result |= {name: value for name, value in row.items() if value is not None or name not in result}
+    values = {standard: read_column(row, name) for standard, name in columns.items()}
+    result = {**row, **{standard: value for standard, value in values.items() if value is not None}}
     if "label" in columns and "label" in result:
         result["label"] = _boolean(result["label"], "label")
         if columns["label"] != "label":
@@ -385,7 +386,7 @@ def _boolean(value: Any, name: str) -> bool:
     return found
 
 
-def _at(row: Any, path: str) -> Any:
+def read_column(row: Any, path: str) -> Any:
     """Return the value at a column name or dotted path, or None if there is none."""
     if isinstance(row, str) and row.startswith("{"):
         row = _parsed(row, path)
@@ -395,7 +396,7 @@ def _at(row: Any, path: str) -> Any:
     if key is not None:
         return row[key]
     head, _, rest = path.partition(".")
-    return _at(row.get(head), rest) if rest else None
+    return read_column(row.get(head), rest) if rest else None
 
 
 def _drop_nulls(value: Any) -> Any:

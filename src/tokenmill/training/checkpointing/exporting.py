@@ -101,15 +101,13 @@ def export_input(config: ModelExportConfig, task: Task) -> None:
     for name in exported.names:
         task.adopt(storage.join(folder, name), f"model/{name}")
     task.log.info("model in %s, %s. %s", folder, exported.dtype, exported.note)
-    if exported.note:
-        title = f"{'Warnings' if exported.loses_training else 'Notes'} of {task.job.name}"
-        task.report.note(title, exported.note)
+    if exported.note and exported.loses_training:
+        task.warn(exported.note)
+    elif exported.note:
+        task.report.note(f"Notes of {task.job.name}", exported.note)
     if exported.prompt_note:
         task.report.note(f"Chat template of {task.job.name}", *exported.prompt_note.splitlines())
-    if exported.warnings:
-        task.report.note(
-            f"Warnings of {task.job.name} for other programs", *exported.warnings, kind="warning"
-        )
+    task.report.warn(f"Warnings of {task.job.name} for other programs", *exported.warnings)
 
 
 def export_model(

@@ -237,11 +237,7 @@ def run(config: NewTokens, task: Task) -> None:
     text = _describe_growth(grown, source.state.model["vocab_size"])
     task.log.info("tokens: %s", text)
     task.report.note(f"Tokens of {task.job.name}", text)
-    for warning in grown.warnings:
-        task.log.warning("%s", warning)
-    if grown.warnings:
-        sentences = [f"{warning[0].upper()}{warning[1:]}." for warning in grown.warnings]
-        task.report.note(f"Warnings of {task.job.name}", *sentences, kind="warning")
+    task.warn(*(f"{warning[0].upper()}{warning[1:]}." for warning in grown.warnings))
     rows = [
         [token_id, repr(grown.tokenizer.token(token_id)), " ".join(map(old.token, ids))]
         for token_id, ids in list(grown.pieces.items())[:_MAX_SHOWN]

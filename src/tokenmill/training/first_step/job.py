@@ -159,7 +159,7 @@ class JobCheck:
             path = parse_job_path(self._url)
             key = f"{path.folder_name}/{path.inner}/{subject}" if path else f"{self._url}/{subject}"
             self._task.alert("first_step_check", text, key=key, outcome=verdict.outcome, off=verdict.off)
-            self._task.report.note(f"First-step check of {self._task.job.name}", text, kind="warning")
+            self._task.report.warn(f"First-step check of {self._task.job.name}", text)
         else:
             self._task.log.warning("%s", text)
 

@@ -192,5 +192,4 @@ def _report_fit(
         mean_losses = np.mean(list(losses_by_target.values()), axis=0)
         lines[label] = list(enumerate(mean_losses[order].tolist(), 1))
     task.report.series("Loss of the swarm", x_label="run, best first", y_label=unit, lines=lines)
-    if warnings:
-        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")
+    task.warn(*warnings)

@@ -172,8 +172,7 @@ class GuardedOptimizer:
         )
         if self._everyone.rank != 0:
             return
-        if warnings:
-            task.report.note(f"Warnings of the optimizer of {task.job.name}", *warnings, kind="warning")
+        task.report.warn(f"Warnings of the optimizer of {task.job.name}", *warnings)
         if frozen_note:
             task.report.note(f"Options of the optimizer of {task.job.name}", frozen_note)
 

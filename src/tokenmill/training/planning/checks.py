@@ -19,6 +19,7 @@ from tokenmill.models.continued import (
     check_mtp_depth,
     check_tensors,
     describe_changes,
+    refuse_other_tokenizer,
     refuse_state_of_weights,
 )
 from tokenmill.models.huggingface.families import family_of
@@ -143,8 +144,9 @@ def check_training(
     start = model_at(origins.get("checkpoint"))
     if config.start == "state" and has_checkpoint:
         _check_state(origins["checkpoint"], prefix)
-    warnings = _check_tokenizer(config, tokenizers, start, request.job) if start else ()
-    warnings += describe_stated_names(tokenizers) + _describe_chunks(config, tokenizers, prefix)
+    if start:
+        _check_tokenizer(config, tokenizers, start, request.job, prefix)
+    warnings = describe_stated_names(tokenizers) + _describe_chunks(config, tokenizers, prefix)
     warnings += _check_classes(config, 0 if tokenizer is None else tokenizer.size, request.job)
     warnings += _describe_order(config, origins.get("checkpoint"), prefix)
     warnings += _describe_idle_vocabulary(config, prefix, has_checkpoint=has_checkpoint)
@@ -368,27 +370,26 @@ def _check_changes(
 
 
 def _check_tokenizer(
-    config: TrainerConfig, tokenizers: Sequence[tuple[str, Vocabulary]], start: KnownModel, job: str
-) -> tuple[str, ...]:
-    """Compare the tokenizer of the shards with that of the model that training starts from.
-
-    A job that loads only the weights may use another tokenizer of the same size on purpose, so that case is
-    only a warning.
-    """
+    config: TrainerConfig,
+    tokenizers: Sequence[tuple[str, Vocabulary]],
+    start: KnownModel,
+    job: str,
+    prefix: str,
+) -> None:
+    """Raise ConfigError if the shards have another tokenizer than the model that training starts from."""
     if not tokenizers or start.tokenizer is None:
-        return ()
+        return
     name, data_tokenizer = tokenizers[0]
     if not start.tokenizer.differs(data_tokenizer):
-        return ()
+        return
     model_vocab_size = start.sizes.get("vocab_size", data_tokenizer.size)
     is_other_size = not data_tokenizer.may_shrink and model_vocab_size != data_tokenizer.size
     if config.start == "state" or is_other_size:
         check_same([("checkpoint", start.tokenizer), (name, data_tokenizer)], job=job)  # raises the error
-    return (
-        f"the input {name} uses another tokenizer than the model that training starts from: "
-        f"{data_tokenizer}, not {start.tokenizer}; to use the model's tokenizer: "
-        "tokenmill run tokens --tokenizer …",
-    )
+    if not config.allow_other_tokenizer:
+        raise refuse_other_tokenizer(
+            f"job {job}, input {name}", str(start.tokenizer), str(data_tokenizer), prefix
+        )
 
 
 def _describe_idle_vocabulary(config: TrainerConfig, prefix: str, *, has_checkpoint: bool) -> tuple[str, ...]:

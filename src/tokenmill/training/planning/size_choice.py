@@ -167,8 +167,7 @@ def choose(config: SizingConfig, task: Task) -> None:
         budget_share = seconds / _seconds(config)
     write_size(task, choice.config, facts)
     if warning := _warning(config, task, choice.config, epochs, budget_share):
-        task.log.warning("%s", warning)
-        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
+        task.warn(warning)
 
 
 def write_size(task: Task, config: TrainerConfig, more: Mapping[str, Any]) -> None:

@@ -86,8 +86,7 @@ def run(config: LadderFitConfig, task: Task) -> None:
     warnings = list(_warnings(rows, laws["loss"], budget.flops, epochs))
     _report(task, best, laws, budget.flops)
     write_size(task, training, {"times that the text is read": round(epochs, 1)})
-    if warnings:
-        task.report.note(f"Warnings of {task.job.name}", *warnings, kind="warning")
+    task.warn(*warnings)
     results = {
         "flops": budget.flops,
         "predicted": {name: law.at(budget.flops) for name, law in laws.items()},

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.examples import MESSAGES_COLUMN, Answer, without_messages
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.multi_turn.agents import MODEL_NAME, Agent, AgentEndpoint
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
@@ -33,7 +33,7 @@ from tokenmill.alignment.reinforcement.multi_turn.trajectories import (
     read_prompt,
 )
 from tokenmill.errors import ContextLengthError, FormatError, InputError
-from tokenmill.inference.api.bodies import ChatRequest
+from tokenmill.inference.api.bodies import ChatRequest, OpenAIMessage
 from tokenmill.inference.api.completions import ApiModel, Completions
 from tokenmill.inference.api.prompts import check_context
 from tokenmill.inference.api.reading import UnsupportedOptionError
@@ -144,7 +144,7 @@ class AgentEpisode:
         agent = setup.agent
         self.policy = policy
         endpoint = AgentEndpoint(base_url=setup.base_url, api_key=secrets.token_urlsafe(24))
-        row = json.loads(json.dumps(self._row))  # a deep copy, because other episodes share the row
+        row = json.loads(json.dumps(without_messages(self._row)))  # a copy, since episodes share the row
         reward = None
         failure = None
         self._answered = time.monotonic()
@@ -200,7 +200,7 @@ class AgentEpisode:
 
         Raises InputError, ConfigError or FormatError if the request is refused.
         """
-        body = _on_policy(body)
+        body = self._with_system_prompt(_on_policy(body))
         tokenizer = self._model.tokenizer
         limit = self._setup.config.max_requests
         with self._lock:
@@ -224,6 +224,16 @@ class AgentEpisode:
         if body.max_new_tokens:
             limits.append(body.max_new_tokens)
         return OpenCall(completions, chat, Turn(name, ids, min(limits)), parent)
+
+    def _with_system_prompt(self, body: ChatRequest) -> ChatRequest:
+        """Add the row's system prompt to a request that has none, if the agent got the prompt as a text."""
+        first = self._row.get(MESSAGES_COLUMN, [{}])[0]
+        has_own = any(message.role in ("system", "developer") for message in body.messages)
+        if first.get("role") != "system" or has_own or not body.trained_prompt:
+            return body
+        return replace(
+            body, messages=[OpenAIMessage(role="system", content=first["content"]), *body.messages]
+        )
 
     @contextlib.contextmanager
     def _naming_limit(self) -> Iterator[None]:

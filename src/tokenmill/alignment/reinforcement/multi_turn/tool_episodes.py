@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.alignment.examples import Answer
+from tokenmill.alignment.examples import Answer, without_messages
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
 from tokenmill.alignment.reinforcement.multi_turn.episode_pool import AbortedError, PolicyHandle, Turn
@@ -134,7 +134,8 @@ class ToolEpisode:
         num_row_tokens = len(prompt_ids(self._tokenizer, self._chat))
         *before, last = self._chat.messages
         if hasattr(self._environment, "reset"):
-            copy = json.loads(json.dumps({**row, "prompt": messages}))  # other episodes have the same row
+            # Copy the row, since other episodes have the same one.
+            copy = json.loads(json.dumps({**without_messages(row), "prompt": messages}))
             text = self._own("reset", lambda: self._environment.reset(**copy))
             last = last if text is None else replace(last, content=f"{last.content}{text}")
         self._chat = replace(self._chat, messages=(*before, last), tools=tuple(self._setup.schemas))

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
+from tokenmill.alignment.examples import Answer, Example, JoinedAnswer, read_full_prompt
 from tokenmill.alignment.reinforcement.multi_turn.calls import CallTimeoutError
 from tokenmill.config.custom import find_user_line
 from tokenmill.errors import TrainingError
@@ -135,9 +135,9 @@ def printable(text: str) -> str:
 
 
 def read_prompt(row: Row) -> list[dict[str, Any]]:
-    """Return the prompt of a row as messages."""
-    prompt = row["prompt"]
-    return [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
+    """Return the prompt of a row as messages, with any system message."""
+    prompt = read_full_prompt(row)
+    return [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(map(dict, prompt))
 
 
 @dataclass
