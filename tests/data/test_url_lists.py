@@ -156,6 +156,14 @@ def test_invalid_url_list_entries_raise_unless_skip_invalid_is_set(compile_files
     assert found.counted == {"domains": ["a.test"], "urls": []}
 
 
+def test_url_list_file_of_unknown_name_raises_unless_skip_invalid_is_set(compile_files):
+    extras = ("adult/usage", "adult/very_restrictive_expression", "global_usage", "cc-by-sa-4-0.pdf")
+    files = {**dict.fromkeys(("mine.txt", *extras), b"own.example\n"), "more.csv": b"other.example\n"}
+    with pytest.raises(InputError, match=r"(?s)1 file, such as more\.csv.*skip_invalid=true"):
+        compile_files(files)
+    compile_files(files, skip_invalid=True)
+
+
 def test_url_list_compiled_by_an_earlier_release_still_blocks_its_entries(tmp_path):
     typed = {"domains": "bücher.test", "urls": "a.test:8080/my%20page"}
     with (tmp_path / "list").open("wb") as file:

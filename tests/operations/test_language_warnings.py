@@ -1,4 +1,4 @@
-"""Warnings about languages that a run loses, and the effect of each fix as it is printed."""
+"""Warnings and errors about languages that a run loses, and the effect of each fix as it is printed."""
 
 import gzip
 import json
@@ -10,14 +10,44 @@ import pytest
 from tools.lib.program import TOKENMILL
 
 from tokenmill.data.trained import train_classifier
-from tokenmill.operations.language_warnings import language_warnings
+from tokenmill.errors import InputError
+from tokenmill.operations.language_warnings import language_warnings, refuse_lost_languages
 
 
-def warnings_of(languages, counters, kinds=("language",), inputs=()):
+def build_report(languages, counters, kinds=("language",), inputs=(), recipe="web"):
     blocks = [{"kind": kind, "languages": languages} for kind in kinds]
     counters = {f"language/{name}": count for name, count in {"documents_in": 100, **counters}.items()}
     job = {"name": "clean", "counters": counters, "config": {"blocks": blocks}}
-    return language_warnings({"run": {"inputs": dict.fromkeys(inputs, ())}, "jobs": [job]})
+    return {"run": {"recipe": recipe, "inputs": dict.fromkeys(inputs, ())}, "jobs": [job]}
+
+
+def warnings_of(*arguments):
+    return language_warnings(build_report(*arguments))
+
+
+THRESHOLD = "jobs.clean.config.blocks.language.threshold"
+
+
+@pytest.mark.parametrize(
+    ("language", "counters", "accepting_key"),
+    [
+        ("en", {"dropped/other_language": 90, "recognized/en": 10, "documents_out": 10}, "language"),
+        ("de", {"recognized/de": 100, "low_score/de/0.5": 60, "documents_out": 40}, THRESHOLD),
+        ("de", {"dropped/other_language": 100, "recognized/de": 0}, THRESHOLD),
+    ],
+    ids=["English by default", "low scores", "nothing recognized"],
+)
+def test_losing_most_of_the_input_fails_unless_the_user_chose_it(language, counters, accepting_key):
+    report = build_report([language], counters)
+    with pytest.raises(InputError, match=f"add (--language en|--set {THRESHOLD}=0.65)$"):
+        refuse_lost_languages(report, [])
+    refuse_lost_languages(report, [accepting_key])
+    refuse_lost_languages(build_report([language], counters, recipe="fineweb"), [])
+
+
+def test_low_scores_of_a_rare_language_in_a_crawl_do_not_fail_the_run():
+    counters = {"dropped/other_language": 90, "recognized/sw": 10, "low_score/sw/0.1": 8, "documents_out": 2}
+    refuse_lost_languages(build_report(["sw"], counters), ["language"])
 
 
 @pytest.mark.parametrize("language", ["en", "sw"])
@@ -77,9 +107,9 @@ def sentences(shared_data):
 
 @pytest.fixture
 def run_documents(sentences, shared_data, tmp_path):
-    """Runs ``documents`` on 40 texts in several shards; returns the result and the number kept."""
+    """Runs ``documents`` on 40 texts in several shards; returns the result and the number kept, if any."""
 
-    def run(language, *options):
+    def run(language, *options, exit_code=0):
         for start in (0, 100):
             texts = [" ".join(sentences[language][at : at + 5]) for at in range(start, start + 100, 5)]
             lines = [json.dumps({"text": text}) for text in texts]
@@ -96,7 +126,9 @@ def run_documents(sentences, shared_data, tmp_path):
             *options,
         ]
         result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        assert result.returncode == 0, result.stderr
+        assert result.returncode == exit_code, result.stderr
+        if exit_code:
+            return result, None
         report = json.loads((tmp_path / "run/report.json").read_text())
         assert not re.search(r"clean +complete +1/1 ", result.stdout)
         return result, report["funnel"][0]["documents"]
@@ -124,10 +156,8 @@ def test_suggested_language_threshold_keeps_the_promised_number_of_documents(run
 def test_both_suggested_fixes_for_a_rarely_recognized_language_keep_its_documents(
     run_documents, sentences, tmp_path
 ):
-    result, num_kept = run_documents("yo")
-    assert num_kept == 0
-    assert read_fixes(result.stderr) == read_fixes(result.stdout)  # before the run, and after it
-    with_glotlid, without_identifier = read_fixes(result.stdout)
+    result, _ = run_documents("yo", exit_code=1)
+    with_glotlid, without_identifier, _ = read_fixes(result.stderr)
 
     # A small model with GlotLID's labels stands in for it.
     options = train_classifier.TrainClassifierConfig(labels=("yor_Latn", "eng_Latn"), epochs=25)

@@ -138,12 +138,12 @@ def test_sweep_fails_if_all_members_diverge_or_one_fails_for_another_reason(swee
     assert sweep.report["totals"]["state"] == "failed"
 
 
-def test_job_depending_on_a_diverged_sweep_member_is_skipped_with_a_warning(sweep):
+def test_job_depending_on_a_diverged_sweep_member_fails_the_run(sweep):
     sweep.jobs["evaluate"]["inputs"] = {"train-*": "train-*.metrics"}
     sweep.jobs["evaluate"]["entry"] = f"{__name__}.gather"
     result = sweep.start("1,2,100")
-    assert result.exit_code == 0, result.output
-    assert "so they have not run: evaluate" in result.output
+    assert result.exit_code == 1, result.output
+    assert "every member of the sweep, so they have not run: evaluate" in f"{result.output}{result.exception}"
     assert sweep.rows[0] == ("train-rate2", 1.0, "complete", True)
     assert "have not run" not in sweep.start("1,2").output
     assert folders_of(str(sweep.run))["evaluate"].manifest()["counters"] == {"members": 2}

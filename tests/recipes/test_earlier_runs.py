@@ -14,7 +14,7 @@ from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.recipes.corpus.earlier import _warn_of_other_languages
+from tokenmill.recipes.corpus.earlier import _refuse_forgotten_languages
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.reading import folders_of
@@ -255,16 +255,15 @@ def test_new_run_inherits_removals_of_the_earlier_run_and_warns_of_later_ones(fo
     assert "after this run began" not in caplog.text
 
 
-def test_dropping_a_language_that_the_earlier_run_kept_logs_a_warning(caplog):
+def test_dropping_a_language_that_the_earlier_run_kept_is_refused():
     def load_web(*overrides):
         return recipes.load_recipe("web", overrides, need_inputs=False)
 
     jobs = load_web("jobs.extract.config.blocks.language.languages=[de, en]").jobs
     run = SimpleNamespace(url="runs/old", folders={job.name: SimpleNamespace(job=job) for job in jobs})
-    _warn_of_other_languages(run, load_web("jobs.extract.config.blocks.language.languages=[en, de, fr]"))
-    assert not caplog.messages
-    _warn_of_other_languages(run, load_web())
-    assert caplog.messages[0].endswith("--set 'language=[de,en]'")
+    _refuse_forgotten_languages(run, load_web("jobs.extract.config.blocks.language.languages=[en, de, fr]"))
+    with pytest.raises(ConfigError, match="--language de,en, or --language en"):
+        _refuse_forgotten_languages(run, load_web())
 
 
 def test_code_recipe_follows_the_earlier_runs_skip_licence_headers_setting(folder, tmp_path, caplog):

@@ -1,5 +1,6 @@
 """The recipe option ``language``: which names it accepts and how it changes the recipe's jobs."""
 
+import contextlib
 import gzip
 import json
 import sys
@@ -21,7 +22,7 @@ from tokenmill.data.multilingual.names import find_language
 from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.recipes.corpus import language as option
-from tokenmill.recipes.corpus.english_filters import warn_of_english_filters
+from tokenmill.recipes.corpus.english_filters import refuse_english_filters
 from tokenmill.recipes.loading import find_recipe, load_edition
 from tokenmill.run_folder.jobs.workload import workload_of
 
@@ -136,11 +137,10 @@ def test_spelling_and_order_of_languages_do_not_change_jobs():
     assert load("web", "language=[de,zh]") == load("web", "language=Chinese, deu_Latn,de")
 
 
-def test_language_no_means_norwegian_and_ignored_region_logs_warning(caplog):
+def test_language_no_means_norwegian_and_a_region_is_refused():
     assert blocks_of(load("web", "language=no")["extract"])["language"]["languages"] == ["no"]
-    assert not caplog.text
-    load("web", "language=pt-BR")
-    assert "keeps all Portuguese text" in caplog.text
+    with pytest.raises(ConfigError, match="write por_Latn in place of pt-BR"):
+        load("web", "language=pt-BR")
 
 
 def test_web_recipe_with_language_uses_fineweb2_filters_in_published_order():
@@ -173,20 +173,26 @@ def test_language_option_keeps_repetition_limits_of_own_model_recipe():
 
 
 @pytest.mark.not_quick
-def test_explicit_block_option_overrides_language_preset_even_at_default_value(caplog):
+def test_explicit_block_option_overrides_language_preset_even_at_default_value():
     given = [
         "gopher_quality.min_alphabetic_ratio=0.8",
         "c4_quality.min_sentences=2",
         "language.threshold=0.5",
     ]
-    jobs = load("web", *given, "language=de", "language.languages=[de,nl]")
+    jobs = load("web", *given, "language=de", "language.languages=[]")
     filters = blocks_of(jobs["filter"])
     assert filters["gopher_quality"]["min_alphabetic_ratio"] == 0.8
     assert filters["gopher_quality"]["max_mean_word_length"] == 15
     assert filters["c4_quality"]["min_sentences"] == 2
     identifier = blocks_of(jobs["extract"])["language"]
-    assert (identifier["languages"], identifier["threshold"]) == (["de", "nl"], 0.5)
-    assert "stays ['de', 'nl'] as you set it" in caplog.text
+    assert (identifier["languages"], identifier["threshold"]) == ([], 0.5)
+
+
+def test_block_may_keep_fewer_languages_than_the_option_but_no_others(caplog):
+    load("documents", "language=de,nl", "language.languages=[de]")
+    assert "stays ['de'] as you set it" in caplog.text
+    with pytest.raises(ConfigError, match="--language de,nl"):
+        load("web", "language=de", "language.languages=[de,nl]")
 
 
 @pytest.mark.not_quick
@@ -308,12 +314,14 @@ def test_every_measured_language_has_lid_176_label_and_threshold_at_most_default
         assert 0.3 <= measurement.threshold <= LanguageConfig().threshold
 
 
-def test_poorly_recognized_language_logs_warning_when_recipe_loads(caplog):
-    load("documents", "language=de,sw")
-    assert not caplog.text
-    load("documents", "language=de,yo")
-    assert "test passages in Yoruba" in caplog.text
-    assert "--set jobs.clean.config.blocks.language.model_path=model_v3.bin" in caplog.text
+@pytest.mark.parametrize("languages", ["de,yo", "hr"], ids=["rarely recognized", "low scores"])
+def test_language_that_lid_176_mostly_loses_is_refused_until_the_loss_is_accepted(languages):
+    with pytest.raises(ConfigError, match="would lose most text") as caught:
+        load("documents", f"language={languages}")
+    assert "--set jobs.clean.config.blocks.language.model_path=model_v3.bin" in caught.value.fix
+    accepting = caught.value.fix.rpartition("to accept the loss, add --set ")[2]
+    load("documents", f"language={languages}", accepting)
+    load("documents", f"language={languages}", "language.languages=[]")
 
 
 def test_language_filter_applies_and_validates_per_language_thresholds(shared_data):
@@ -373,29 +381,32 @@ def test_expected_tokens_from_common_crawl_scale_with_share_of_language(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("name", "overrides", "warns"),
+    ("name", "overrides", "is_refused"),
     [
         ("fineweb", ["language.languages=[de, en]"], True),
         ("fineweb", ["language.languages=[de, en]", "extract.language_first=true"], True),
         ("fineweb", ["language.languages=[eng_Latn]"], False),
         ("fineweb", ["language.languages=[de]", "gopher_quality.stop_words=[der, und]"], False),
         ("web", ["language.languages=[de, en]"], True),
+        ("web", ["language.languages=[de, en]", "gopher_quality.min_stop_words=0"], True),  # page_language
+        ("fineweb", ["language.languages=[de, en]", "gopher_quality.min_stop_words=0"], False),
         ("web", ["language=de,en"], False),
         ("web", ["language=de"], False),
         ("own-model", ["language=de"], False),
         ("yi", [], False),  # it keeps Chinese, and requires no stop words
     ],
 )
-def test_english_stop_words_after_another_language_give_a_warning(name, overrides, warns, caplog):
-    warn_of_english_filters(recipes.load_recipe(name, overrides, need_inputs=False))
-    assert ("keeps de, but" in caplog.text) == ("`web --language de,en`" in caplog.text) == warns
-    assert ("set up for English" in caplog.text) == warns
+def test_english_filters_for_another_kept_language_are_refused(name, overrides, is_refused):
+    recipe = recipes.load_recipe(name, overrides, need_inputs=False)
+    refusal = pytest.raises(ConfigError, match=r"(?s)keeps de, but.*`web --language de,en`")
+    with refusal if is_refused else contextlib.nullcontext():
+        refuse_english_filters(recipe)
 
 
-def test_loading_a_recipe_for_a_run_warns_of_english_filters(crawl, caplog, monkeypatch):
+def test_loading_a_recipe_for_a_run_refuses_english_filters(crawl, monkeypatch):
     monkeypatch.setattr(LanguageConfig, "check_files", lambda *_: None)  # it would download lid.176
-    load("web", crawl, "language.languages=[de, en]", need_inputs=True)
-    assert "keeps de, but the quality filters" in caplog.text
+    with pytest.raises(ConfigError, match="set up for English"):
+        load("web", crawl, "language.languages=[de, en]", need_inputs=True)
 
 
 def test_recipe_without_the_option_names_the_recipes_that_have_it():

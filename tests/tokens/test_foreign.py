@@ -203,8 +203,9 @@ def test_datatrove_file_is_accepted_when_first_end_token_follows_many_chunks(fol
         plan(input_of(folder, "book.ds", end_id=7))
 
 
-def find_warnings(folder, sources, **options):
-    files = {key: {url: url for url in input_of(folder, *names)} for key, names in sources.items()}
+def find_warnings(folder, sources, declared=(), **options):
+    urls = {key: input_of(folder, *names, **dict(declared)) for key, names in sources.items()}
+    files = {key: {url: url for url in listed} for key, listed in urls.items()}
     origins = {key: InputOrigin(files=each.copy) for key, each in files.items()}
     request = EstimateRequest(num_tasks=1, hardware=None, origins=origins)
     return " ".join(check_pretraining(TrainerConfig(preset="test", **options), request).warnings)
@@ -214,7 +215,7 @@ def find_warnings(folder, sources, **options):
     "sources", [{"tokens": ["narrow.ds", "wide.ds"]}, {"tokens": ["narrow.ds"], "heldout": ["wide.ds"]}]
 )
 @pytest.mark.parametrize(
-    ("metadata", "warns"),
+    ("metadata", "is_refused"),
     [
         (b"team/other|4\n98\n98.0 T", True),
         (b"team/other\n98", True),
@@ -223,14 +224,13 @@ def find_warnings(folder, sources, **options):
         (b"", False),
     ],
 )
-def test_external_token_files_naming_different_tokenizers_trigger_warning(folder, sources, metadata, warns):
+def test_external_token_files_naming_different_tokenizers_are_refused(folder, sources, metadata, is_refused):
     (folder / "wide.ds.metadata").write_bytes(metadata)
-    warning = find_warnings(folder, sources)
-    assert (
-        re.search(r"'tokenizer.json' for .*narrow.*'team/other' for .*wide", warning)
-        if warns
-        else not warning
-    )
+    if is_refused:
+        with pytest.raises(ConfigError, match=r"'tokenizer.json' for .*narrow.*'team/other' for .*wide"):
+            find_warnings(folder, sources)
+    declared = {"tokenizer_name": "ours"} if is_refused else {}
+    assert not find_warnings(folder, sources, declared)
 
 
 def test_prechunked_datatrove_training_file_triggers_hint_to_use_chunk_packing(folder):

@@ -606,4 +606,4 @@ def test_code_dataset_is_named_by_its_input_glob_with_or_without_an_earlier_run(
         outputs.append(call("run", "code", *words, "--executor", "local"))
         routes = list_routes(folders_of(str(tmp_path / name))["join"], "documents")
         assert [route.name for route in routes] == ["trees/*"]
-    assert "Warnings of join about held-out code" in outputs[0]
+    assert "Documents are held out whole" in outputs[0]

@@ -188,7 +188,7 @@ def run_index(config: NgramIndexConfig, task: Task) -> None:
             f"No item of {', '.join(too_short)} has {config.ngram_words} words, so decontamination cannot "
             f"find them. Use shorter n-grams with --set jobs.{task.job.name}.config.ngram_words=N."
         )
-        task.report.note(f"Warnings of {task.job.name}", text, kind="warning")
+        task.warn(text)
 
 
 def _warn_of_unindexed_items(
@@ -211,7 +211,7 @@ def _warn_of_unindexed_items(
         f"{first.task}. Each of their n-grams occurs in more than {config.max_items} items, where all "
         f"numbers count as equal. To find them too, add --set jobs.{task.job.name}.config.max_items=0."
     )
-    task.report.note(f"Templated items of {task.job.name}", text, kind="warning")
+    task.warn(text)
 
 
 def _assign_owners(

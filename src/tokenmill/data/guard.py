@@ -418,7 +418,7 @@ def report_skipped(task: Task, *, num_records: int, num_broken: int) -> None:
     max_skipped = max(_num_tolerated(task, num_records) - num_broken, _num_tolerated(task, 1))
     if watch.num_skipped > max_skipped:
         _refuse(task, watch.examples, watch.num_skipped, f"{num_records:,} records")
-    task.report.note(SKIPPED_TITLE, *map(str, watch.examples), kind="warning")
+    task.report.warn(SKIPPED_TITLE, *map(str, watch.examples))
     watch.num_skipped = 0  # the job may read another input and report again
     watch.examples.clear()
 

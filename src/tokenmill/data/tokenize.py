@@ -122,6 +122,8 @@ class TokenizeConfig:
     This matters for a small corpus. The minimum never takes more than a tenth of a shard's documents, and
     makes the choice depend on the sharding. A ``heldout_share`` of 0 still holds out nothing.
     """
+    allow_uncleaned: bool = added(False)
+    """Tokenize documents from before their PII removal, removal of secrets or decontamination."""
     provenance: bool = added(True)
     """Store the id, source and URL of each document in the token shards, for ``tokenmill samples``."""
     repositories: RepositoryLayout | None = added(None)  # noqa: RUF009

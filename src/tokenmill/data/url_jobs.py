@@ -3,6 +3,7 @@
 ``url_lists`` describes the compiled format, and the file names by which the source lists are recognised.
 """
 
+import re
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.list_entries import read_entries
 from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_hash, write_list
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.html.units import counted
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.storage.paths import is_description
@@ -22,6 +24,8 @@ from tokenmill.storage.paths import is_description
 __all__ = ["CompileUrlsConfig", "run_compile"]
 
 FILE_NAME = "urls.list"
+_EXTRA_FILES = re.compile(r"(?i)(.*/)?(readme|licen[cs]e|cc-by|.*usage|.*expressions?)([.-][^/]*)?")
+"""Matches the files that come with the lists of the University of Toulouse, and list no domains or URLs."""
 _MAX_SHOWN = 5
 
 
@@ -34,7 +38,7 @@ class CompileUrlsConfig:
     categories: tuple[str, ...] = ()
     """The category folders whose ``domains`` and ``urls`` lists are used. Empty means all."""
     skip_invalid: bool = added(False)
-    """Skip entries that can never match with a warning, instead of failing. Useful for published lists."""
+    """Skip entries that can never match and files of unknown names with a warning, instead of failing."""
 
 
 @role("tables")
@@ -43,7 +47,7 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
     """Compile all input files into one blocklist. The job runs as one shard (``mode: whole``).
 
     Raises:
-        InputError: no file has a recognised name, or a category is missing.
+        InputError: a file has no recognised name, or a category is missing.
         ConfigError: an entry can never match.
     """
     entries: dict[str, array[int]] = {kind: array("Q") for kind in HASHED}
@@ -57,7 +61,7 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
         # too long.
         first_entries = list(islice(lines, MAX_COUNTED + 1))
         if not first_entries and not pages:
-            _warn(task, f"The list {piece.name} has no entries.")
+            task.warn(f"The list {piece.name} has no entries.")
         if kind in HASHED:
             entries[kind].extend(map(name_hash, chain(first_entries, lines)))
             countable_lists.append((kind, first_entries))
@@ -74,7 +78,7 @@ def run_compile(config: CompileUrlsConfig, task: Task) -> None:
 
 
 def _choose_files(config: CompileUrlsConfig, task: Task) -> list[tuple[str, Piece]]:
-    """Return the kind and the file of each wanted list, and warn of files with unknown names."""
+    """Return the kind and the file of each wanted list."""
     files = []
     unknown = []
     categories = set[str]()
@@ -82,7 +86,7 @@ def _choose_files(config: CompileUrlsConfig, task: Task) -> list[tuple[str, Piec
         kind, category = kind_of(piece.name)
         if kind in HASHED and category:
             categories.add(category)
-        if not kind and not is_description(piece.name):
+        if not kind and not is_description(piece.name) and not _EXTRA_FILES.fullmatch(piece.name):
             unknown.append(piece.name)
         if kind and (kind in WORDS or not config.categories or category in config.categories):
             files.append((kind, piece))
@@ -100,9 +104,16 @@ def _choose_files(config: CompileUrlsConfig, task: Task) -> list[tuple[str, Piec
             expected=" ".join(sorted(categories)),
             got=" ".join(missing),
         )
+    if unknown and not config.skip_invalid:
+        raise InputError(
+            "some files are not named like a blocklist, so their entries would block nothing",
+            where=task.job.name,
+            expected=f"domains, urls, {', '.join(WORDS)} or NAME.txt",
+            got=f"{counted(len(unknown), 'file')}, such as {', '.join(unknown[:_MAX_SHOWN])}",
+            fix=f"rename them, or continue without them: --set jobs.{task.job.name}.config.skip_invalid=true",
+        )
     if unknown:
-        _warn(
-            task,
+        task.warn(
             f"Files that are not named like a blocklist were not read ({len(unknown):,}), such as "
             f"{', '.join(unknown[:_MAX_SHOWN])}. Valid names are domains, urls, {', '.join(WORDS)} and "
             "NAME.txt.",
@@ -133,7 +144,7 @@ def _read_file(
         task.counters.add("urls/invalid", len(invalid_locations))
         count = len(invalid_locations)
         first_location = invalid_locations[0]
-        _warn(task, f"Entries that can never match were skipped ({count:,}), the first in {first_location}.")
+        task.warn(f"Entries that can never match were skipped ({count:,}), the first in {first_location}.")
 
 
 def _choose_counted(lists: list[tuple[str, list[str]]]) -> dict[str, list[str]]:
@@ -146,8 +157,3 @@ def _choose_counted(lists: list[tuple[str, list[str]]]) -> dict[str, list[str]]:
         if len(counted[kind]) + len(entries) <= MAX_COUNTED:
             counted[kind] += entries
     return counted
-
-
-def _warn(task: Task, text: str) -> None:
-    task.log.warning("%s", text)
-    task.report.note(f"Warnings of {task.job.name}", text, kind="warning")

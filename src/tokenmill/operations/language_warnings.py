@@ -1,15 +1,17 @@
-"""Warn when language identification has dropped most documents of a wanted language.
+"""Warn or raise when language identification has dropped most documents of a wanted language.
 
-The warnings appear in a run's report and results, each with the options that fix the problem. They are based
-on the counters of the ``language`` block, summed over all shards of a job. lid.176 is fastText's language
-identification model, and GlotLID is an alternative that knows more languages.
+A run fails if it has lost most of its input by a language or a threshold that the user has not chosen.
+Smaller losses, and those that the user has chosen, are warnings in the run's report and results. Both are
+based on the counters of the ``language`` block, summed over all shards of a job. lid.176 is fastText's
+language identification model, and GlotLID is an alternative that knows more languages.
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.errors import InputError
 from tokenmill.html.units import counted
 from tokenmill.operations.funnel import list_configured_blocks
 
@@ -17,8 +19,10 @@ __all__ = ["language_warnings"]
 
 _MAX_OTHER_LANGUAGE_SHARE = 0.8
 """Share of non-English documents that may be dropped without a warning. In a crawl it is about half."""
-_MAX_LOST_SHARE = 0.5
-"""Share of a language's recognized documents that its threshold may drop without a warning."""
+MAX_LOST_SHARE = 0.5
+"""Share of a language's documents that identification may lose without a warning or an error."""
+_DEFAULT_THRESHOLD = 0.65
+"""The threshold of the block ``language``, whose package this one may not import."""
 _ADVISED_SHARE = 0.9
 """Share of a language's recognized documents that a suggested threshold should keep."""
 _MIN_ADVISED_THRESHOLD = 0.2
@@ -55,18 +59,21 @@ def advise_keeping_all(block_keys: Sequence[str]) -> str:
     return f"if all of the input is in this language, add {options}"
 
 
+def advise_accepting_loss(block_key: str, block: Mapping[str, Any], language: str) -> str:
+    """Return the advice to accept the loss of a language, by typing the threshold that a block has for it.
+
+    Where possible, the option leaves the block unchanged, so that its job need not run again.
+    """
+    thresholds = block.get("thresholds") or {}
+    threshold = thresholds.get(language, block.get("threshold", _DEFAULT_THRESHOLD))
+    key = f"thresholds.{language}" if thresholds else "threshold"
+    return f"to accept the loss, add --set {block_key}.{key}={threshold}"
+
+
 def language_warnings(report: Mapping[str, Any]) -> list[str]:
     """Return a warning for each job and wanted language whose documents may have been mostly dropped."""
     warnings = []
-    for job in report["jobs"]:
-        if "language/documents_in" not in job.get("counters", {}):
-            continue
-        blocks = {str(block.get("kind")): block for block in list_configured_blocks(job["config"])}
-        if "language" not in blocks:
-            continue
-        identification = _Identification(
-            job=job["name"], counters=job["counters"], blocks=blocks, run=report.get("run", {})
-        )
+    for identification in _list_identifications(report):
         for language in identification.languages:
             if identification.languages == ["en"]:
                 not_recognized_warning = _describe_english_default(identification)
@@ -75,6 +82,29 @@ def language_warnings(report: Mapping[str, Any]) -> list[str]:
             if warning := not_recognized_warning or _describe_low_scores(identification, language):
                 warnings.append(warning)
     return warnings
+
+
+def refuse_lost_languages(report: Mapping[str, Any], typed_keys: Collection[str]) -> None:
+    """Raise InputError if a job has lost most of its input by a language or threshold that tokenmill chose.
+
+    ``typed_keys`` are the full keys of the command's overrides. Without the option ``language``, a recipe's
+    file states the languages and thresholds, so its result is the one that was asked for.
+    """
+    has_typed_language = any(key.rpartition(".")[2] in ("language", "languages") for key in typed_keys)
+    if "language" not in typed_keys and report["run"]["recipe"] not in _RECIPES_WITH_LANGUAGE_OPTION:
+        return
+    for identification in _list_identifications(report):
+        is_english_by_default = identification.languages == ["en"] and not has_typed_language
+        loss = _describe_english_default(identification) if is_english_by_default else ""
+        if loss:
+            raise InputError(f"{loss}\n  or: to keep only the English documents, add --language en")
+        for language in identification.languages:
+            if identification.has_typed_threshold(language, typed_keys):
+                continue
+            if loss := _describe_lost_input(identification, language):
+                key = identification.format_key("language")
+                advice = advise_accepting_loss(key, identification.blocks["language"], language)
+                raise InputError(f"{loss}\n  or: {advice}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +121,16 @@ class _Identification:
     def languages(self) -> list[str]:
         """The labels of the wanted languages."""
         return list(self.blocks["language"].get("languages", ["en"]))
+
+    @property
+    def num_judged(self) -> int:
+        """The number of documents whose language was tested, including the pages that were dropped early."""
+        return self.count("language/documents_in") + self.count("page_language/dropped/other_language")
+
+    def has_typed_threshold(self, language: str, typed_keys: Collection[str]) -> bool:
+        """Return whether an override has set the threshold of a language."""
+        endings = (".threshold", ".thresholds", f".thresholds.{language}")
+        return any(".blocks.language." in key and key.endswith(endings) for key in typed_keys)
 
     def count(self, name: str) -> int:
         """Return the value of a counter."""
@@ -111,6 +151,34 @@ class _Identification:
         return format_fixes(fixes)
 
 
+def _list_identifications(report: Mapping[str, Any]) -> Iterator[_Identification]:
+    """Yield the counters and options of each job that has the block ``language``."""
+    for job in report["jobs"]:
+        if "language/documents_in" not in job.get("counters", {}):
+            continue
+        blocks = {str(block.get("kind")): block for block in list_configured_blocks(job["config"])}
+        if "language" in blocks:
+            yield _Identification(
+                job=job["name"], counters=job["counters"], blocks=blocks, run=report.get("run", {})
+            )
+
+
+def _describe_lost_input(identification: _Identification, language: str) -> str:
+    """Describe the loss if a job kept nothing, or if a language's threshold dropped most of the job's input.
+
+    Returns an empty string otherwise. In a crawl, the low scores of a rare language are mostly false hits, so
+    their share of that language alone does not show a loss.
+    """
+    num_judged = identification.num_judged
+    num_low_scores = _count_low_scores(identification, language).total()
+    has_kept_nothing = not identification.count("language/documents_out")
+    if not has_kept_nothing and num_low_scores <= MAX_LOST_SHARE * num_judged:
+        return ""
+    return _describe_low_scores(identification, language) or _describe_missed_language(
+        identification, language
+    )
+
+
 def _describe_english_default(identification: _Identification) -> str:
     """Return a warning if a job keeps English, and nearly all of its input is in other languages.
 
@@ -119,7 +187,7 @@ def _describe_english_default(identification: _Identification) -> str:
     # With `language_first`, most pages in other languages never reach the block `language`.
     num_dropped_early = identification.count("page_language/dropped/other_language")
     num_dropped = identification.count("language/dropped/other_language") + num_dropped_early
-    num_judged = identification.count("language/documents_in") + num_dropped_early
+    num_judged = identification.num_judged
     if num_dropped <= _MAX_OTHER_LANGUAGE_SHARE * num_judged:
         return ""
     options = f"--set '{identification.format_key('language')}.languages=[de]'"
@@ -171,7 +239,7 @@ def _describe_low_scores(identification: _Identification, language: str) -> str:
     """
     low_scores = _count_low_scores(identification, language)
     num_recognized = identification.count(f"language/recognized/{language}")
-    if low_scores.total() <= _MAX_LOST_SHARE * num_recognized:
+    if low_scores.total() <= MAX_LOST_SHARE * num_recognized:
         return ""
     warning = (
         f"{identification.job} recognized {counted(num_recognized, 'document')} as {language}, but dropped "
@@ -187,7 +255,7 @@ def _describe_low_scores(identification: _Identification, language: str) -> str:
         num_kept += low_scores[score]
         threshold = score
     # If even that threshold loses most documents, the fix is not a lower threshold.
-    if num_recognized - num_kept > _MAX_LOST_SHARE * num_recognized:
+    if num_recognized - num_kept > MAX_LOST_SHARE * num_recognized:
         doubt = f"Most scores are below {_MIN_ADVISED_THRESHOLD}, so these may be other languages."
         return f"{warning} {doubt}{identification.format_other_fixes(language)}"
     option = f"--set {identification.format_key('language')}.thresholds.{language}={threshold}"

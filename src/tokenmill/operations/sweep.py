@@ -119,8 +119,7 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
             f"These jobs depend on a member that diverged, so they have not run: {', '.join(blocked_jobs)}. "
             "They run once its value is removed from the sweep."
         )
-    if warnings:
-        report.note("Warnings of the sweep", " ".join(warnings), kind="warning")
+    report.warn("Warnings of the sweep", *warnings)
     return {
         "metric": metric,
         "mode": sweep.mode,

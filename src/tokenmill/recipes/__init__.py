@@ -11,7 +11,8 @@ a changed draft. These modules do the loading::
     annotating         finds the stage that set each value, from the drafts that ``stage_trace`` records
     draft              defines ``RecipeDraft``
     extended_jobs      completes the jobs that extend a job of a shipped recipe
-    overrides          applies ``--set``, and rejects overrides that would have no effect
+    overrides          applies ``--set``, and rejects overrides of unknown jobs and inputs
+    unused_overrides   rejects overrides that would have no effect
     keys/              expands a short key, such as ``train.seed``, to its full key
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
@@ -43,7 +44,7 @@ A sweep takes each of its members through all passes, and merges the results: se
 
 The passes are meant to follow one rule: a value that the user wrote, in the file or by ``--set``, is not
 replaced by one that a pass chooses, even if it equals the default. If two written values contradict each
-other, a warning names the value that is ignored.
+other, the later one wins or the command is refused.
 
 >>> recipe = load_recipe("own-model", ["inputs.tokenizer=mine.json"], need_inputs=False)
 >>> [job.inputs for job in recipe.jobs if job.name == "tokenizer"]

@@ -185,6 +185,10 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     groups = getattr(getattr(built, "parallel", None), "node_groups", ())
     if groups and job.layout == "gang" and "node_groups" not in written_keys:
         job = replace(job, resources=replace(job.resources, node_groups=groups))
+    # A script that cannot resume would start from scratch after its own error, and overwrite its checkpoint.
+    expects_restarts = job.config.get("on_restart") or job.resources.hang_seconds
+    if job.kind.role == "script" and not expects_restarts and "max_attempts" not in written_keys:
+        job = replace(job, resources=replace(job.resources, max_attempts=1))
     return _CheckedJob(job=job, config=built, ports=ports, place=place)
 
 

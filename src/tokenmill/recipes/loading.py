@@ -20,7 +20,7 @@ from tokenmill.executors.sites.site import Site, build_site
 from tokenmill.inputs.named_files import find, is_path, named_files
 from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.building import build_job, build_recipe
-from tokenmill.recipes.corpus.english_filters import warn_of_english_filters
+from tokenmill.recipes.corpus.english_filters import refuse_english_filters
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
@@ -38,10 +38,9 @@ from tokenmill.recipes.overrides import (
     apply_overrides,
     describe_lost_values,
     describe_side_effects,
-    describe_unused_values,
 )
 from tokenmill.recipes.references import resolve_job_references
-from tokenmill.recipes.run_documents import warn_of_uncleaned_inputs
+from tokenmill.recipes.run_documents import check_cleaned_inputs
 from tokenmill.recipes.scorers import with_scorer_workloads
 from tokenmill.recipes.stage_trace import record_load
 from tokenmill.recipes.stages import STAGES, RecipePass
@@ -49,6 +48,7 @@ from tokenmill.recipes.sweep.gathering import without_stars
 from tokenmill.recipes.sweep.members import load_sweep
 from tokenmill.recipes.sweep.section import overrides_of_mapping, read_section
 from tokenmill.recipes.task_metrics import with_task_metrics
+from tokenmill.recipes.unused_overrides import check_unused_values
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
@@ -195,8 +195,8 @@ def recipe_of_values(
         else _finish(read(overrides))
     )
     if need_inputs:
-        warn_of_uncleaned_inputs(recipe)
-        warn_of_english_filters(recipe)
+        check_cleaned_inputs(recipe)
+        refuse_english_filters(recipe)
     return recipe
 
 
@@ -322,8 +322,8 @@ def full_overrides(
 def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
     """Return notes for the user about overrides that may not do what they seem to do.
 
-    An override gets a note if it drops values, changes more than its own key, has no effect, or has a short
-    key. ``after`` holds the overrides of an earlier command, whose values can be dropped too.
+    An override gets a note if it drops values, changes more than its own key, or has a short key.
+    ``after`` holds the overrides of an earlier command, whose values can be dropped too.
     """
     values = preview_overrides(yaml_values.load_yaml(find_recipe(path)), after)
     notes = []
@@ -337,18 +337,22 @@ def replaced_mappings(path: str, overrides: Sequence[str], *, after: Sequence[st
         if full_override in presets and isinstance(full_override.value, dict) and not full_override.is_merge:
             # Such a preset leaves none of the recipe's keys in that mapping.
             values = preview_overrides(values, [f"{full_override.key}={{}}"])
-    return notes + describe_unused_values(preview_overrides(values, expanded), expanded)
+    return notes
 
 
-def describe_conflicts(path: str, overrides: Sequence[str]) -> list[str]:
+def describe_conflicts(path: str, overrides: Sequence[str], *, after: Sequence[str] = ()) -> list[str]:
     """Return notes about overrides whose values are replaced by later overrides.
 
-    The recipe's file is read only if there is such an override. See ``describe_lost_values``.
+    The overrides must have full keys. ``after`` holds the overrides of an earlier command, which are applied
+    first.
+
+    Raises:
+        ConfigError: an override would have no effect, and no later one is the reason.
     """
-    presets = (
-        list_presets(yaml_values.load_yaml(find_recipe(path))) if describe_lost_values(overrides) else ()
-    )
-    return describe_lost_values(overrides, presets)
+    values = yaml_values.load_yaml(find_recipe(path))
+    parsed = yaml_values.parse_overrides(overrides)
+    notes = check_unused_values(preview_overrides(values, [*after, *parsed]), parsed)
+    return notes + describe_lost_values(overrides, list_presets(values))
 
 
 def load_outline(values: yaml_values.Values) -> Recipe:

@@ -1,11 +1,10 @@
 """Apply a recipe's overrides (``--set KEY=VALUE``), and report those that may be mistakes.
 
 ``recipes.loading`` and the passes call this module. An override may not create a job or an input (except the
-checkpoint to resume from), so a typo is an error. Some overrides without effect, and those that a later one
-replaces, get a note. An override of a job that a pass has yet to add stays *pending* until that job exists.
+checkpoint to resume from), so a typo is an error. An override that a later one replaces gets a note. An
+override of a job that a pass has yet to add stays *pending* until that job exists.
 """
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -151,56 +150,6 @@ def describe_side_effects(values: yaml_values.Values, text: str) -> list[str]:
             f"{override.origin} also changes {', '.join(aliases)}, through a YAML alias of the recipe"
         )
     return notes
-
-
-def describe_unused_values(values: yaml_values.Values, overrides: Sequence[Override]) -> list[str]:
-    """Return notes for the overrides that are known to have no effect.
-
-    These are options of ``benchmarks`` when nothing is scored, and epochs or a warm-up share when a number of
-    steps takes precedence. ``values`` is the recipe file with all the overrides applied.
-    """
-    written = dict(flatten(values.mapping, ()))
-    benchmarks = values.mapping.get("benchmarks")
-    has_no_benchmarks = isinstance(benchmarks, Mapping) and not (
-        benchmarks.get("suite") or benchmarks.get("tasks")
-    )
-    if any(override.path[:2] == ("sweep", "benchmarks") for override in overrides):
-        has_no_benchmarks = False
-    notes = []
-    for override in overrides:
-        *parent, name = override.path
-        steps = written.get((*parent, "num_steps")) if name == "num_epochs" else None
-        if has_no_benchmarks and parent[:1] == ["benchmarks"] and name not in ("suite", "tasks"):
-            notes.append(
-                f"{override.key} has no effect, since no benchmark is scored; --suite NAME adds some"
-            )
-        elif steps:
-            notes.append(f"{override.key} has no effect, since num_steps is {steps}; --steps 0 counts epochs")
-        elif name == "warmup_share" and written.get((*parent, "num_warmup_steps")) is not None:
-            notes.append(f"{override.key} has no effect, since --warmup-steps is given")
-        elif name == "warmup_share" and _has_other_warmup(written, parent, override.value):
-            notes.append(f"{override.key} has no effect, since the warm-up is set; pass --warmup-steps N")
-    return notes
-
-
-def _has_other_warmup(written: Mapping[yaml_values.Path, Any], config: Sequence[Any], share: Any) -> bool:
-    """Return whether a continued pretraining job has warm-up steps that do not follow from ``share``."""
-    warmup = written.get((*config, "trainer", "schedule", "warmup_steps"))
-    steps = written.get((*config, "trainer", "num_steps"))
-    if isinstance(steps, int) and warmup == count_short_warmup(steps, share):
-        return False
-    return warmup is not None
-
-
-def count_short_warmup(num_steps: int, share: object) -> int:
-    """Return the number of warm-up steps for a continued pretraining run of only a few steps.
-
-    This is ``share`` of the steps, or one step if no valid share is given, and at most half of the steps.
-    """
-    wanted = 1
-    if isinstance(share, int | float) and 0 <= share <= 1:  # the job's config refuses other values
-        wanted = math.ceil(share * num_steps)
-    return min(num_steps // 2, wanted)
 
 
 def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) -> list[str]:

@@ -40,7 +40,7 @@ from tokenmill.recipes.given_inputs.heldout_rows import use_heldout_rows
 from tokenmill.recipes.given_inputs.heldout_splits import leave_out_heldout_splits
 from tokenmill.recipes.given_inputs.models import use_models_of_runs
 from tokenmill.recipes.given_inputs.paths import expand_paths, resolve_data_names
-from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
+from tokenmill.recipes.given_inputs.prompt_column import prefer_named_question, use_prompt_column
 from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.inherited_prompts import decline_trained_prompts, inherit_trained_prompts
@@ -196,6 +196,7 @@ FILL_IN_DEFAULTS = LoadingStage(
         label_kto_examples,
         use_heldout_rows,
         use_prompt_column,
+        prefer_named_question,
         # English keeps the new defaults, so the language is applied after them.
         _apply_language,
         # Run folders are replaced by their documents before the next two passes list the inputs.

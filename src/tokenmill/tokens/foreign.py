@@ -44,6 +44,7 @@ MEGATRON_HEADER = struct.Struct("<9sQBQQ")
 MEGATRON_TYPES = {1: "<u1", 2: "<i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 
 _DECLARATION_NAME = "tokens.json"
+_DECLARATION_KEYS = ("dtype", "end_id", "tokenizer_name")
 _TOKENIZER_FILES = (TOKENIZER_NAME, PIECES_NAME, ADDED_NAME, *COMPANIONS)
 _DTYPES = ("uint8", "uint16", "uint32", "uint64", "int32", "int64")
 _INDEX_SUFFIXES = {".idx": ".bin", ".ds.index": ".ds", ".ds.loss": ".ds"}
@@ -73,6 +74,8 @@ class Declaration:
     """The id that ends each document, or None if the documents have no end token."""
     dtype: str = ""
     """The NumPy dtype name of the ids. If empty, each file must state its own dtype."""
+    tokenizer_name: str = ""
+    """The name of the tokenizer. If not empty, it replaces the names in the files' metadata."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -196,8 +199,8 @@ def _read_declaration(metadata_urls: dict[str, str], first_url: str) -> Declarat
     # The optional tokens.json adds the dtype, and may override the tokenizer's end id.
     url = metadata_urls.get(_DECLARATION_NAME, "")
     declared = parse_companion(_DECLARATION_NAME, storage.read_bytes(url), first_url) if url else {}
-    if unknown := sorted(declared.keys() - {"dtype", "end_id"}):
-        raise values.unknown("key", unknown[0], ("dtype", "end_id"), url)
+    if unknown := sorted(declared.keys() - _DECLARATION_KEYS):
+        raise values.unknown("key", unknown[0], _DECLARATION_KEYS, url)
     if "dtype" in declared and declared["dtype"] not in _DTYPES:
         raise values.unknown("dtype", str(declared["dtype"]), _DTYPES, url)
     end_id = declared.get("end_id", tokenizer.end_id)
@@ -209,7 +212,8 @@ def _read_declaration(metadata_urls: dict[str, str], first_url: str) -> Declarat
             got=repr(end_id),
             fix="correct it, or remove it to use the tokenizer's end token",
         )
-    return replace(tokenizer, end_id=end_id, dtype=declared.get("dtype", ""))
+    name = str(declared.get("tokenizer_name") or "")
+    return replace(tokenizer, end_id=end_id, dtype=declared.get("dtype", ""), tokenizer_name=name)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ input, and from that job's own inputs.
 
 import contextlib
 import functools
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.listing.input_files import InputFile
 from tokenmill.tokens.files import load_tokenizer
-from tokenmill.tokens.foreign import split_input
+from tokenmill.tokens.foreign import declaration_fix, split_input
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, GrownTokenizer, NewTokens, add_tokens
 from tokenmill.tokens.ranges import map_reads
 from tokenmill.tokens.shards import TokenShard, list_foreign_layouts, open_shard
@@ -234,16 +235,20 @@ def _read_shard_headers(urls: Sequence[str], max_read: int) -> list[Vocabulary]:
     by_tokenizer: dict[tuple[int, str], list[TokenShard]] = {}
     for shard in map_reads(lambda url: open_shard(url, declared), chosen, is_remote=is_remote):
         by_tokenizer.setdefault((shard.vocab_size, shard.tokenizer_sha256), []).append(shard)
-    return [_build_vocabulary(shards, len(urls) / num_sampled) for shards in by_tokenizer.values()]
+    name = declared.tokenizer_name if declared else ""
+    return [_build_vocabulary(shards, len(urls) / num_sampled, name) for shards in by_tokenizer.values()]
 
 
-def _build_vocabulary(shards: Sequence[TokenShard], files_per_sampled: float) -> Vocabulary:
+def _build_vocabulary(
+    shards: Sequence[TokenShard], files_per_sampled: float, declared_name: str
+) -> Vocabulary:
     layouts = list_foreign_layouts(shards)
+    stated_names = {layout.tokenizer_name: url for url, layout in layouts.items() if layout.tokenizer_name}
     return Vocabulary(
         where=shards[0].url,
         size=shards[0].vocab_size,
         sha256=shards[0].tokenizer_sha256,
-        stated_names={layout.tokenizer_name: url for url, layout in layouts.items() if layout.tokenizer_name},
+        stated_names={declared_name: shards[0].url} if declared_name else stated_names,
         max_chunk_tokens=math.gcd(
             *(layout.num_tokens for layout in layouts.values() if layout.may_be_chunked)
         ),
@@ -252,18 +257,23 @@ def _build_vocabulary(shards: Sequence[TokenShard], files_per_sampled: float) ->
 
 
 def describe_stated_names(found: Sequence[tuple[str, Vocabulary]]) -> tuple[str, ...]:
-    """Return a warning if the metadata of a job's token files names several tokenizers.
+    """Return no warnings."""
+    return ()
 
-    It is not an error, because different names may mean the same tokenizer.
-    """
+
+def _check_stated_names(found: Sequence[tuple[str, Vocabulary]], job: str) -> None:
+    """Raise ConfigError if the metadata of a job's token files names several tokenizers."""
     stated = {name: url for _, vocabulary in found for name, url in vocabulary.stated_names.items()}
     if len(stated) < 2:
-        return ()
+        return
     listed = [f"{name!r} for {url}" for name, url in stated.items()][:_MAX_SHOWN_NAMES]
-    return (
-        f"the metadata of the token files names {len(stated)} tokenizers, such as {' and '.join(listed)}, "
-        "but all files are read with a single tokenizer; unless these are names of the same tokenizer, "
-        "tokenize again: tokenmill run tokens --documents DOCUMENTS --tokenizer TOKENIZER",
+    declare = declaration_fix(f'"tokenizer_name": {json.dumps(min(stated))}')
+    raise ConfigError(
+        f"the metadata of the token files names {len(stated)} tokenizers, but a job reads all files with one",
+        where=f"job {job}",
+        got=" and ".join(listed),
+        fix="tokenize again: tokenmill run tokens --documents DOCUMENTS --tokenizer TOKENIZER; "
+        f"if these are names of the same tokenizer: {declare}",
     )
 
 
@@ -285,6 +295,7 @@ def check_same(found: Sequence[tuple[str, Vocabulary]], *, job: str) -> None:
                 got=str(vocabulary),
                 fix=_suggest_fix(first_name, first, name, vocabulary),
             )
+    _check_stated_names(found, job)
 
 
 def _suggest_fix(first_name: str, first: Vocabulary, name: str, vocabulary: Vocabulary) -> str:

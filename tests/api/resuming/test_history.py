@@ -211,6 +211,16 @@ def test_checkpoint_used_as_adapter_base_is_still_kept_after_both_runs_move():
     assert list_states(read_history("moved/base")["checkpoints"]) == [2, 4, 6]
 
 
+def test_finished_run_is_refused_once_the_run_of_its_model_has_trained_on():
+    start("pretraining", "--schedule constant --stop-at-step 2 --keep-steps 2", run="base")
+    start("lora", "--model base --steps 1")
+    command = "run lora.yaml --run-dir run --model base --steps 1"
+    assert compute(command) == []
+    tokenmill("resume base")
+    assert "base@STEP" in tokenmill(command, 1)
+    assert compute(f"{command} --keep-old-inputs") == []
+
+
 def list_permanent():
     return [(row["step"], row["kept_as"]) for row in read_history()["checkpoints"] if row["kept_as"]]
 
@@ -330,10 +340,10 @@ def test_automatic_learning_rate_is_kept_when_batch_size_changes_at_resume():
     assert json.loads(metrics[-1])["learning_rate"] == rate
 
 
-def test_ineffective_epochs_flag_does_not_restart_finished_training():
+def test_ineffective_epochs_flag_is_refused_and_does_not_restart_finished_training():
     start("sft", "--schedule constant --steps 2")
     with watching_steps() as steps:
-        assert "--epochs has no effect" in tokenmill("resume run --epochs 2")
+        assert "num_epochs would have no effect" in tokenmill("resume run --epochs 2", 1)
     assert steps == []
     assert compute("resume run --epochs 2 --steps 3") == [3]
 
@@ -364,12 +374,12 @@ def test_learning_rate_change_reports_the_automatically_chosen_rate_as_old_value
     Path("more.yaml").write_text(json.dumps(recipe | {"jobs": jobs}))
     printed = tokenmill("run more.yaml --run-dir run --steps 4 --set train.warmup_share=0.5 --stop-at-step 2")
     assert "--warmup-steps 2" in printed
-    assert "has no effect" not in printed + caplog.text
+    assert "is replaced" not in printed + caplog.text
 
-    # warmup_share has no effect if the warm-up steps are set too.
+    # Later warm-up steps replace warmup_share.
     typed = "--set train.warmup_share=0.5 --set train.trainer.schedule.warmup_steps=1"
     assert (
-        "has no effect"
+        "warmup_share is replaced by a later option"
         in tokenmill(f"run more.yaml --run-dir other --steps 4 {typed} --dry-run") + caplog.text
     )
 
@@ -381,6 +391,6 @@ def test_learning_rate_change_reports_the_automatically_chosen_rate_as_old_value
     tokenmill("repeat run --dry-run")
     assert f"peak_learning_rate was {chosen})" in caplog.text
 
-    # A later change of warmup_share has no effect either.
-    printed = tokenmill("resume run --steps 40 --set train.warmup_share=0.25 --dry-run")
-    assert "has no effect, since the warm-up is set" in printed + caplog.text
+    # A later change of warmup_share is refused.
+    printed = tokenmill("resume run --steps 40 --set train.warmup_share=0.25 --dry-run", 1)
+    assert "warmup_share would have no effect" in printed

@@ -248,10 +248,6 @@ class Both(Lines):
         return True
 
 
-def test_custom_block_with_both_judge_and_process_warns_and_uses_only_judge(monkeypatch):
-    warnings = []
-    monkeypatch.setattr("tokenmill.data.filters.custom.warn_once", warnings.append)
-    config = pipeline(*({"kind": f"{HERE}.{name}"} for name in ("Both", "Short", "Lines")))
-    [warning] = set(warnings)
-    assert "Both has both `judge` and `process`" in warning
-    assert [document.text for document in block_of(config.blocks[0]).run(documents("a\nb"))] == ["a\nb"]
+def test_custom_block_with_both_judge_and_process_is_refused():
+    with pytest.raises(ConfigError, match="Both has both `judge` and `process`"):
+        pipeline({"kind": f"{HERE}.Both"})

@@ -90,6 +90,11 @@ def test_bucket_selection_ranks_each_group_separately_and_supports_lower_is_bett
     assert "1 documents have no 'loss'" in str(plan.report.figures)
 
 
+def test_bucket_plan_fails_when_many_documents_have_no_score(select: Select) -> None:
+    with pytest.raises(InputError, match=r"(?s)too many documents have no 'score'.*broken_share=1"):
+        select([{"score": n} for n in range(40)] + [{}] * 10)
+
+
 def test_tied_scores_are_spread_evenly_over_buckets_and_reported(select: Select) -> None:
     kept, plan = select([{"score": 3}] * 1000, num_buckets=4)
     sizes = Counter(each.metadata["quality_bucket"] for each in kept)

@@ -126,13 +126,11 @@ def run_join(config: JoinFilesConfig, task: Task) -> None:
                 task.counters.add("files", len(part))
                 task.counters.add("parts", 1)
     if task.num_shards == 1 and largest > _MAX_QUIET_SHARE * total:  # only a small corpus has one shard
-        task.report.note(
-            f"Warnings of {task.job.name} about held-out code",
+        task.warn(
             f"One document has {largest / total:.0%} of the text. Documents are held out whole, so far more "
             "than heldout_share may be held out, or nothing at all; see the chart 'Tokens' in the report for "
             "the amounts. To train on all documents: --set heldout_share=0. For smaller documents: "
-            f"--set jobs.{task.job.name}.config.max_characters={max(1, config.max_characters // 10)}",
-            kind="warning",
+            f"--set jobs.{task.job.name}.config.max_characters={max(1, config.max_characters // 10)}"
         )
 
 

@@ -26,7 +26,6 @@ from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.cell_rewriting import Rewrite
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate, read_rewrite_unit
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.run_folder.files.events import warn_once
 
 __all__ = ["CustomBlock", "block_of", "find_class", "with_kind"]
 
@@ -82,15 +81,16 @@ def _check_class(cls: type[Any], name: str, where: str) -> None:
         )
     check_takes_one(functools.partial(getattr(cls, methods[0]), None), where, _EXPECTED[methods[0]])
     check_fields(cls, name, where)
-    _warn_of_unused_process(cls, name)
+    _refuse_unused_process(cls, name, where)
 
 
-def _warn_of_unused_process(cls: type[Any], name: str) -> None:
+def _refuse_unused_process(cls: type[Any], name: str, where: str) -> None:
     process = getattr(cls, "process", None)
     if hasattr(cls, "judge") and callable(process) and process not in (Block.process, Filter.process):
-        warn_once(
-            f"{name} has both `judge` and `process`, but only `judge` is called. "
-            "Remove or rename one of the two methods, or split the class into two blocks"
+        raise ConfigError(
+            f"{name} has both `judge` and `process`, but a block can have only one of them",
+            where=where,
+            fix="remove or rename one of the two methods, or split the class into two blocks",
         )
 
 
@@ -132,11 +132,11 @@ def block_of(custom: Any) -> Block:
     """Wrap a custom object in a block that is named after the object's class.
 
     Raises:
-        ConfigError: the object has neither ``judge`` nor ``process``.
+        ConfigError: the object has neither ``judge`` nor ``process``, or has both.
     """
     name = getattr(custom, "kind", f"{type(custom).__module__}.{type(custom).__qualname__}")
     if hasattr(custom, "judge"):
-        _warn_of_unused_process(type(custom), name)
+        _refuse_unused_process(type(custom), name, f"block {name}")
         return CustomFilter(custom, name)
     if hasattr(custom, "process"):
         return CustomTransform(custom, name)

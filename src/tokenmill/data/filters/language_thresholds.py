@@ -30,6 +30,8 @@ class LanguageMeasurement:
     num_passages: int
     recognized_share: float
     """Share of the test passages for which the model's top language is this one."""
+    kept_share: float
+    """Share of the test passages that are recognized, and also reach the threshold."""
 
     @property
     def is_rarely_recognized(self) -> bool:
@@ -44,12 +46,13 @@ def read_measurements() -> Mapping[str, LanguageMeasurement]:
     for line in TABLE.read_text(encoding="utf-8").splitlines():
         if line.startswith("#"):
             continue
-        code, label, threshold, num_passages, recognized_share, *_ = line.split("\t")
+        code, label, threshold, num_passages, recognized_share, _, kept_share, *_ = line.split("\t")
         measurements[code] = LanguageMeasurement(
             label=label,
             threshold=float(threshold),
             num_passages=int(num_passages),
             recognized_share=float(recognized_share),
+            kept_share=float(kept_share),
         )
     return measurements
 

@@ -16,6 +16,7 @@ and the buckets' ``borders`` and ``copies``. A plan with ``steps`` has one bucke
 step, and then one per step. Version 1 had a single ``copies`` list for all groups.
 """
 
+import math
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -299,6 +300,8 @@ def run_plan(config: BucketPlanConfig, task: Task) -> None:
         )
         raise ConfigError("`steps` cannot be used with higher_is_better=false", where=task.job.name, fix=fix)
 
+    _check_unscored(task, corpus)
+
     # Cut each group's histogram into buckets, at the given scores or into equal parts.
     groups = dict[str, Any]()
     sizes = {}
@@ -389,6 +392,22 @@ def _format_range(values: Sequence[float]) -> str:
     return " … ".join(dict.fromkeys(f"{value + 0.0:.4g}" for value in (min(values), max(values))))
 
 
+def _check_unscored(task: Task, corpus: _Corpus) -> None:
+    """Raise InputError if more documents lack a score than the job tolerates, since they would be dropped."""
+    num_scored = sum(int(histogram.counts[:, _DOCUMENTS].sum()) for histogram in corpus.groups.values())
+    num_documents = num_scored + corpus.unscored
+    share = task.job.tolerance.broken_share
+    if corpus.unscored > math.ceil(share * num_documents):
+        raise InputError(
+            f"too many documents have no {corpus.score.key!r}, and would be dropped",
+            where=f"job {task.job.name}",
+            expected=f"at most {share:.3g} of {num_documents:,} documents",
+            got=f"{corpus.unscored:,}",
+            fix="score all documents first, or continue without these: "
+            f"--set jobs.{task.job.name}.tolerance.broken_share=1",
+        )
+
+
 def _warn(task: Task, corpus: _Corpus, config: BucketPlanConfig) -> None:
     """Warn about documents without a score, and about scores too coarse to rank the documents."""
     bin_sizes = [histogram.counts[:, _DOCUMENTS] for histogram in corpus.groups.values()]
@@ -408,10 +427,7 @@ def _warn(task: Task, corpus: _Corpus, config: BucketPlanConfig) -> None:
             f"{num_tied / num_documents:.0%} of the documents have the same score, or nearly, within their "
             "group; a hash of the id divides them among buckets"
         )
-    for warning in warnings:
-        task.log.warning("%s", warning)
-    if warnings:
-        task.report.note("Warnings of the buckets", *warnings, kind="warning")
+    task.warn(*warnings)
 
 
 @role("documents")

@@ -54,9 +54,7 @@ def report_agreement(task: Task, scores: Doubles, ratings: Doubles, mean_rating:
     task.counters.add("scorer/spearman_max", round(correlation, 6))
     task.log.info("%s: Spearman correlation %.3f, mean absolute error %.3f", title, correlation, error)
     if low <= 0:
-        warning = "the scorer may be no better than chance: rate more documents, or rate with a larger model"
-        task.log.warning(warning)
-        task.report.note("Warnings of the scorer", warning, kind="warning")
+        task.warn("the scorer may be no better than chance: rate more documents, or rate with a larger model")
     levels = np.unique(np.round(ratings))[1:]  # every document has at least the lowest rating
     task.report.table(
         "Held-out documents by threshold",

@@ -1,7 +1,7 @@
 """Passes that adapt a data recipe to a corpus that a team builds up over time.
 
 language          the option ``language``: language identification and quality rules for the given languages
-english_filters   the warning for English quality filters that get documents in other languages
+english_filters   refuses English filters that would get documents in other languages
 earlier           the input ``earlier``: deduplication against finished runs
 """
 

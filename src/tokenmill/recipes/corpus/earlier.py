@@ -136,10 +136,11 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     draft = _with_index(draft, comparing_job, runs)
     # These checks need the complete configs, so they run after the recipe is built.
     hash_check = functools.partial(_refuse_other_hashes, runs, signing_job, where)
-    warnings = [
-        functools.partial(warn, runs[0]) for warn in (_warn_of_other_languages, _warn_of_less_cleaning)
-    ]
-    draft = replace(draft, late_checks=(*draft.late_checks, hash_check, *warnings))
+    checks = [hash_check, functools.partial(_warn_of_less_cleaning, runs[0])]
+    has_typed_languages = any(override.path[-1] == "languages" for override in draft.overrides)
+    if draft.language is None and not has_typed_languages:
+        checks.append(functools.partial(_refuse_forgotten_languages, runs[0]))
+    draft = replace(draft, late_checks=(*draft.late_checks, *checks))
     if crawl_input in draft.inputs:
         draft = _without_read_files(draft, crawl_input, runs)
         if has_change(draft.edition, Change.NAMES_AFTER_EARLIER_RUNS):
@@ -389,17 +390,17 @@ def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, 
             )
 
 
-def _warn_of_other_languages(run: _EarlierRun, recipe: Recipe) -> None:
-    """Warn if the recipe drops languages that a run has kept, as when ``language`` is forgotten."""
+def _refuse_forgotten_languages(run: _EarlierRun, recipe: Recipe) -> None:
+    """Raise ConfigError if a recipe's default would drop languages that an earlier run has kept."""
     new_languages = _list_languages(recipe.jobs)
     earlier_languages = _list_languages(folder.job for folder in run.folders.values())
     if new_languages and earlier_languages - new_languages:
-        _log.warning(
-            "warning: %s keeps %s, but this run keeps only %s. For the same languages: --set %s",
-            run.url,
-            ", ".join(sorted(earlier_languages)),
-            ", ".join(sorted(new_languages)),
-            shlex.quote(f"language=[{','.join(sorted(earlier_languages))}]"),
+        raise ConfigError(
+            f"the earlier run keeps {', '.join(sorted(earlier_languages))}, but by default this run keeps "
+            f"only {', '.join(sorted(new_languages))}",
+            where=run.url,
+            fix=f"name the languages of this run: --language {','.join(sorted(earlier_languages))}, "
+            f"or --language {','.join(sorted(new_languages))}",
         )
 
 

@@ -27,12 +27,18 @@ from tokenmill.data.filters.by_language import QUALITY_FILTERS
 from tokenmill.data.filters.fineweb2_languages import rules_of
 from tokenmill.data.filters.language import LanguageConfig
 from tokenmill.data.filters.language_thresholds import read_measurements
+from tokenmill.data.filters.model_languages import language_code
 from tokenmill.data.filters.page_language import PageLanguageConfig
 from tokenmill.data.multilingual.crawl_shares import estimate_crawl_yield
 from tokenmill.data.multilingual.names import ENGLISH, NamedLanguage, find_language
 from tokenmill.data.words import languages as splitting
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.operations.language_warnings import advise_glotlid, advise_keeping_all, format_fixes
+from tokenmill.operations.language_warnings import (
+    MAX_LOST_SHARE,
+    advise_accepting_loss,
+    advise_glotlid,
+    advise_keeping_all,
+)
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.references import resolve_input_references
 from tokenmill.run_folder.compatibility import Change, has_change
@@ -77,8 +83,8 @@ def apply_language(draft: RecipeDraft) -> RecipeDraft:
     """Adapt the jobs of a recipe to its option ``language``. Values from ``--set`` are kept.
 
     Raises:
-        ConfigError: a language is unknown, the identification model lacks it, or no block identifies
-            languages.
+        ConfigError: a language is unknown, the identification model lacks it or would lose most of it, or
+            no block identifies languages.
         InputError: the identification model cannot be downloaded or read.
         MissingExtraError: the word splitter of a language is not installed.
     """
@@ -96,12 +102,11 @@ def apply_language(draft: RecipeDraft) -> RecipeDraft:
     labels: dict[str, NamedLanguage] = {}
     for block in identifiers:
         block_labels = _find_labels(draft, block, languages, identifiers)
-        draft = _with_blocks(
-            draft, block.job, {block.index: [_configure_identifier(draft, block, block_labels)]}
-        )
+        values = _configure_identifier(draft, block, block_labels)
         if block.kind == "language":
             labels = block_labels
-    _warn_of_rare_recognition(draft, languages, identifiers)
+            _refuse_lost_languages(draft, block, values, labels, identifiers)
+        draft = _with_blocks(draft, block.job, {block.index: [values]})
     # Adapt the quality filters.
     for job in draft.jobs:
         # Go backwards, because replacing a group changes the indices of the blocks after it.
@@ -125,8 +130,13 @@ def _read_languages(draft: RecipeDraft) -> list[NamedLanguage]:
     for text in texts:
         language = find_language(text, where)
         if language.variety:
-            what = "language=%s keeps all %s text: identification cannot distinguish %s from other varieties"
-            _log.warning(what, text.strip(), language.name, language.variety)
+            raise ConfigError(
+                f"language identification cannot distinguish {language.variety} from other varieties of "
+                f"{language.name}",
+                where=where,
+                got=text.strip(),
+                fix=f"to keep all {language.name} text, write {language.code} in place of {text.strip()}",
+            )
         found[language.code] = language
     return [found[code] for code in sorted(found)]
 
@@ -206,6 +216,8 @@ def _configure_identifier(draft: RecipeDraft, block: _Block, labels: Mapping[str
     if not block.is_overridden("languages"):
         values["languages"] = list(labels)
     elif values["languages"] not in ([], list(labels)):
+        if block.kind == "language":
+            _refuse_added_languages(block, labels)
         what = "%s stays %s as you set it, so the option `language` only selects the quality rules"
         _log.warning(what, f"{block.key}.languages", values["languages"])
     thresholds = _choose_thresholds(draft, block, labels)
@@ -220,6 +232,20 @@ def _configure_identifier(draft: RecipeDraft, block: _Block, labels: Mapping[str
     return values
 
 
+def _refuse_added_languages(block: _Block, labels: Mapping[str, NamedLanguage]) -> None:
+    """Raise ConfigError if ``--set`` makes a block keep a language for which no filter is adapted."""
+    typed = yaml_values.build(LanguageConfig, block.values, block.place).languages
+    wanted_codes = set(map(language_code, labels))
+    added = [label for label in typed if language_code(label) not in wanted_codes]
+    if added:
+        raise ConfigError(
+            f"the block language keeps {', '.join(added)}, but the option `language` sets up the other "
+            f"filters only for {', '.join(labels)}",
+            where=str(block.place.at("languages")),
+            fix=f"remove this override, and name all languages with --language {','.join(typed)}",
+        )
+
+
 def _choose_thresholds(
     draft: RecipeDraft, block: _Block, labels: Mapping[str, NamedLanguage]
 ) -> dict[str, float]:
@@ -227,16 +253,10 @@ def _choose_thresholds(
 
     The result is empty if the user has chosen a threshold.
     """
-    default_threshold = (
-        LanguageConfig().threshold if block.kind == "language" else PageLanguageConfig().threshold
-    )
-    if (
-        block.is_overridden("threshold")
-        or block.values.get("threshold", default_threshold) != default_threshold
-    ):
+    if _has_own_threshold(block):
         return {}
     if has_change(draft.edition, Change.MEASURED_LANGUAGE_THRESHOLDS) and _uses_lid176(draft, block):
-        return _scale_measured_thresholds(labels, default_threshold)
+        return _scale_measured_thresholds(labels, _find_default_threshold(block))
     if block.kind != "language":
         return {}
     # FineWeb2's minimum scores are tuned for GlotLID, whose labels are FineWeb2's language codes.
@@ -245,6 +265,16 @@ def _choose_thresholds(
         if label == language.code and language.code != ENGLISH:
             thresholds[label] = rules_of(label).min_score
     return thresholds
+
+
+def _find_default_threshold(block: _Block) -> float:
+    return LanguageConfig().threshold if block.kind == "language" else PageLanguageConfig().threshold
+
+
+def _has_own_threshold(block: _Block) -> bool:
+    """Return whether the user has chosen a block's threshold, with ``--set`` or in the recipe file."""
+    default = _find_default_threshold(block)
+    return block.is_overridden("threshold") or block.values.get("threshold", default) != default
 
 
 def _scale_measured_thresholds(labels: Mapping[str, NamedLanguage], usual: float) -> dict[str, float]:
@@ -261,34 +291,37 @@ def _scale_measured_thresholds(labels: Mapping[str, NamedLanguage], usual: float
     return thresholds
 
 
-def _warn_of_rare_recognition(
-    draft: RecipeDraft, wanted: Sequence[NamedLanguage], identifiers: Sequence[_Block]
+def _refuse_lost_languages(
+    draft: RecipeDraft,
+    block: _Block,
+    values: _Values,
+    labels: Mapping[str, NamedLanguage],
+    identifiers: Sequence[_Block],
 ) -> None:
-    """Warn about each language that lid.176 has a label for, but mostly mistakes for other languages."""
-    # A block whose `languages` the user has set to an empty list keeps every language.
-    filtering_blocks = [
-        block
-        for block in identifiers
-        if block.values.get("languages") or not block.is_overridden("languages")
-    ]
-    if not any(_uses_lid176(draft, block) for block in filtering_blocks):
+    """Raise ConfigError if lid.176 would lose most text of a language, and the user has not accepted that.
+
+    ``block`` is the block ``language`` as the user wrote it, and ``values`` are its adapted options. A
+    threshold that the user has chosen accepts the loss.
+    """
+    if not _uses_lid176(draft, block) or _has_own_threshold(block):
         return
-    keys = [block.key for block in identifiers]
-    fixes = [advise_glotlid(keys, draft.inputs)]
-    if len(wanted) == 1:
-        fixes.append(advise_keeping_all(keys))
-    for language in wanted:
+    yaml_values.build(LanguageConfig, values, block.place)  # rejects values of a wrong type
+    for label, language in labels.items():
         measurement = read_measurements().get(language.code)
-        if measurement and measurement.is_rarely_recognized:
-            _log.warning(
-                "lid.176 recognizes only %.0f%% of %d test passages in %s (%s), "
-                "so expect to lose most text in this language.%s",
-                100 * measurement.recognized_share,
-                measurement.num_passages,
-                language.name,
-                language.code,
-                format_fixes(fixes),
-            )
+        is_filtered = label in values["languages"] and label not in block.values.get("thresholds", ())
+        if not is_filtered or measurement is None or 1 - measurement.kept_share <= MAX_LOST_SHARE:
+            continue
+        keys = [identifier.key for identifier in identifiers]
+        fixes = [advise_glotlid(keys, draft.inputs)]
+        if len(labels) == 1:
+            fixes.append(advise_keeping_all(keys))
+        fixes.append(advise_accepting_loss(block.key, values, label))
+        raise ConfigError(
+            f"the language identifier lid.176 would lose most text in {language.name} ({language.code})",
+            where=str(draft.place.at("language")),
+            got=f"it keeps {measurement.kept_share:.0%} of {measurement.num_passages} test passages",
+            fix="\n  or: ".join(fixes),
+        )
 
 
 # Quality rules

@@ -16,7 +16,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.keys.standard import STANDARD_OPTIONS
-from tokenmill.recipes.overrides import count_short_warmup
+from tokenmill.recipes.unused_overrides import count_short_warmup
 
 __all__: list[str] = []
 
@@ -285,6 +285,9 @@ class _Training:
     def compute_final_rate(self, flag: TypedFlag) -> None:
         """Compute ``min_ratio``, the final learning rate as a share of the peak."""
         ratio = float(_read_number(flag) / Fraction(str(self._read("lr"))))
+        if ratio_flag := self.flags.get("min-ratio"):
+            where = f"{flag} {ratio_flag}"
+            raise ConfigError("two flags set the same option", where=where, fix="keep one of them")
         self.values[f"{self.prefix}.schedule.min_ratio"] = ratio
         self.note(f"{flag} is {ratio:g} times the peak learning rate of {self._read('lr'):g}")
 

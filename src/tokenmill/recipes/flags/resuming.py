@@ -3,12 +3,14 @@
 ``flags.translation`` calls this module.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from tokenmill.config.differences import flatten
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.recipes.unused_overrides import find_prevailing_steps, is_set_by
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__: list[str] = []
@@ -48,36 +50,17 @@ def translate_resuming(
     ]
 
 
-def drop_unused_epochs(
-    after: RecipeOutline, overrides: Sequence[Override], note: Callable[[str], object]
-) -> list[Override]:
-    """Remove the overrides of epochs for jobs that have a number of steps, in ``tokenmill resume``.
+def drop_replaced_epochs(after: RecipeOutline, overrides: Sequence[Override]) -> list[Override]:
+    """Remove the overrides of epochs that a later number of steps replaces, in ``tokenmill resume``.
 
     Such an override would only change the identity of a finished training job, which would then run again.
-    The epochs cannot replace the steps either, since only the job can count the steps of an epoch. ``after``
-    is the recipe with all overrides of the command.
+    ``after`` is the recipe with all overrides of the command.
     """
+    written = dict(flatten(after.values.mapping, ()))
     kept = []
-    for override in overrides:
-        if steps := _find_prevailing_steps(after, override.path):
-            note(
-                f"--epochs has no effect, since the job {override.path[1]} is set to {steps} steps; "
-                "to train longer, pass the new total with --steps N"
-            )
-        else:
+    for index, override in enumerate(overrides):
+        is_epochs = override.path[-1] in ("num_epochs", "num_passes")
+        steps_path = find_prevailing_steps(written, override) if is_epochs else None
+        if steps_path is None or not is_set_by(overrides[index + 1 :], steps_path):
             kept.append(override)
     return kept
-
-
-def _find_prevailing_steps(outline: RecipeOutline, path: tuple[str, ...]) -> int:
-    """Return ``num_steps`` of the job whose epochs ``path`` sets.
-
-    Returns 0 if the path is another key, or if the job has no number of steps.
-    """
-    if path[2:] not in (("config", "num_epochs"), ("config", "num_passes")):
-        return 0
-    config = read_mapping(outline.jobs.get(path[1], {}), "config")
-    if path[-1] == "num_passes":  # the epochs of continued pretraining, but another option in GRPO
-        config = read_mapping(config, "trainer")
-    steps = config.get("num_steps")
-    return steps if isinstance(steps, int) else 0  # a reference such as ${...} may resolve to 0

@@ -34,7 +34,7 @@ from tokenmill.recipes.flags.resources import (
     refuse_unchanged_jobs,
     translate_resources,
 )
-from tokenmill.recipes.flags.resuming import drop_unused_epochs, translate_resuming
+from tokenmill.recipes.flags.resuming import drop_replaced_epochs, translate_resuming
 from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -149,7 +149,7 @@ def translate_flags(
     if job_flag:
         refuse_unchanged_jobs(translator.outline, job_flag, overrides)
     if is_resume and "epochs" in option_flags:
-        return drop_unused_epochs(translator.preview([*overrides, *later]), overrides, note)
+        return drop_replaced_epochs(translator.preview([*overrides, *later]), overrides)
     return overrides
 
 
