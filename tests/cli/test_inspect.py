@@ -84,10 +84,9 @@ def test_inspect_explains_a_missing_or_unknown_job_and_an_invalid_query(run_dir:
     assert "cannot be parsed" in say(run_dir, "filter", "--search", "((")[1]
 
 
-def test_inspect_reports_that_limit_has_no_effect_without_search(run_dir: str) -> None:
-    assert (
-        "--limit applies only to the hits" in CliRunner().invoke(app, ["inspect", run_dir, "-n", "3"]).stderr
-    )
+def test_inspect_refuses_limit_without_search(run_dir: str) -> None:
+    result = CliRunner().invoke(app, ["inspect", run_dir, "-n", "3"])
+    assert (result.exit_code, "--limit applies only to the hits" in result.stderr) == (1, True)
 
 
 def test_inspect_page_shows_lines_removed_by_line_deduplication(tmp_path: Path) -> None:

@@ -157,7 +157,7 @@ def test_doctor_recipe_command_checks_a_training_job_on_two_ranks(tmp_path):
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("words", "text"),
-    [("--gpus-per-node 4 --recipe llama-8b", "--ntasks-per-node=4"), ("", "only CPUs are checked")],
+    [("--gpus-per-node 4 --recipe llama-8b", "--ntasks-per-node=4"), ("", "this plan is for CPUs")],
 )
 def test_doctor_dry_run_prints_the_expected_message_when_sinfo_is_denied(words, text, fake_slurm, tmp_path):
     fake_slurm.fail("sinfo", "Access denied", times=-1)
@@ -165,6 +165,15 @@ def test_doctor_dry_run_prints_the_expected_message_when_sinfo_is_denied(words, 
     site.write_text("name: mine\ngpu_partition: gpu\n")
     command = ["doctor", f"--site={site}", f"--run-dir={tmp_path}/run", "--dry-run", *words.split()]
     assert text in CliRunner().invoke(cli.app, command).output
+
+
+@pytest.mark.not_quick
+def test_doctor_refuses_to_check_only_the_cpus_of_a_gpu_partition(fake_slurm, tmp_path):
+    fake_slurm.fail("sinfo", "Access denied", times=-1)
+    site = tmp_path / "site.yaml"
+    site.write_text("name: mine\ngpu_partition: gpu\n")
+    result = CliRunner().invoke(cli.app, ["doctor", f"--site={site}", f"--run-dir={tmp_path}/run"])
+    assert (result.exit_code, "the number of GPUs to check is unknown" in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("section", ["", "big"])

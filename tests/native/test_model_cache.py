@@ -135,6 +135,13 @@ def test_concurrent_model_cache_writers_leave_one_valid_entry():
     assert len(os.listdir(cache_folder())) == 1
 
 
+def test_gc_cache_fails_if_a_file_cannot_be_deleted():
+    written()
+    with mock.patch("pathlib.Path.unlink", side_effect=PermissionError(errno.EACCES, "Permission denied")):
+        result = CliRunner().invoke(cli.app, "gc --cache")
+    assert (result.exit_code, "could not be removed" in result.stderr) == (1, True)
+
+
 def test_gc_cache_deletes_only_caches_that_can_be_recomputed():
     files = [written()._path, *(cache_folder().parent / name for name in ("kernels/v/a.nbc", "samples/a"))]
     for file in files[1:]:

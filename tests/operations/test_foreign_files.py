@@ -12,6 +12,7 @@ import pytest
 from repair_jobs import make_chain
 from typer.testing import CliRunner
 
+from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.executors.control.driver import run_recipe
@@ -189,6 +190,22 @@ def test_gc_lists_files_left_behind_a_symlink_and_its_suggested_fix_allows_remov
     )
     assert mill("gc", run, "--release").exit_code == 0
     assert set(disk.iterdir()) == {*foreign, disk / ".linked-from"}
+
+
+def test_gc_fails_if_an_unreadable_neighbour_keeps_it_from_releasing(run, tmp_path):
+    write(tmp_path / "neighbour/run.json", "{")
+    assert mill("gc", run).exit_code == 0
+    result = mill("gc", run, "--release")
+    assert (result.exit_code, "an unreadable run may use them" in result.stderr) == (1, True)
+
+
+@pytest.mark.not_quick
+def test_gc_refuses_to_remove_superseded_results_on_an_object_store(run, s3_base):
+    shutil.copytree(job(run, "count"), run / "jobs/count-0123456789")
+    for path, data in read_files(run).items():
+        storage.write_atomic(storage.join(s3_base, str(path.relative_to(run))), data)
+    result = mill("gc", s3_base, "--superseded")
+    assert (result.exit_code, "cannot be removed from an object store" in result.stderr) == (1, True)
 
 
 def test_gc_does_not_treat_outputs_as_orphans_when_a_second_symlink_reaches_them(run, tmp_path):

@@ -54,9 +54,12 @@ def test_status_lists_the_runs_below_folders(done, tmp_path, monkeypatch):
     (tmp_path / "runs/damaged/run.json").write_text("[]")
     (tmp_path / "runs/loop").symlink_to(tmp_path / "runs")
     monkeypatch.chdir(tmp_path)
-    result = CliRunner().invoke(app, ["status", "runs", "missing", "--quiet", "--watch"])
+    result = CliRunner().invoke(app, ["status", "runs", "missing"])
+    assert (result.exit_code, "the folder does not exist" in result.stderr) == (1, True)
+    (tmp_path / "run.log").touch()
+    result = CliRunner().invoke(app, ["status", "runs", "run.log", "--quiet", "--watch"])
     assert result.stdout == "unreadable\truns/damaged\ncomplete\truns/team/done\nwaiting\truns/new\n"
-    assert result.stderr == "warning: no run was found in missing\n"
+    assert result.stderr == "warning: no run was found in run.log\n"
     assert "runs/team/done one complete 1/1 100 %" in " ".join(
         CliRunner().invoke(app, ["status", "runs"]).stdout.split()
     )

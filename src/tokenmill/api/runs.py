@@ -177,9 +177,9 @@ class Run:
     ) -> dict[str, Any]:
         """Check the run's files for damage, and return what ``tokenmill verify --json`` prints.
 
-        The result's ``damages`` is empty if everything is intact. Here and in the next three methods,
-        ``options`` are the flags of the command, such as ``executor="slurm", site="mine"``. With
-        ``plan=True`` the result has the fields of a ``RunPlan``.
+        The result's ``damages`` and ``source_problems`` are empty if everything is intact. Here and in the
+        next three methods, ``options`` are the flags of the command, such as ``executor="slurm",
+        site="mine"``. With ``plan=True`` the result has the fields of a ``RunPlan``.
         """
         with open_place(self.path, options, "Run.verify") as place:
             return commands.verify_run(place, job, repair=repair)

@@ -211,7 +211,7 @@ def _make_gang_executor(
 
 
 def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangSize:
-    """Return the nodes and ranks to check, and warn if GPUs were expected but none were found."""
+    """Return the nodes and ranks to check, or raise ``ConfigError`` if expected GPUs are not found."""
     wants_gpus = options.gpus_per_node != 0 and not options.ranks_per_node
     job_site = site.for_kind(has_gpus=wants_gpus, section=section) if site else None
     with on_cluster(job_site.cluster if job_site else ""):
@@ -223,12 +223,13 @@ def _find_size(site: Site | None, section: str, options: DoctorOptions) -> GangS
             ranks=options.ranks_per_node,
         )
     if site and site.gpu_partition and wants_gpus and not size.has_gpus:
-        print(
-            f"warning: sinfo does not answer or shows no GPUs in partition "
-            f"{options.partition or site.gpu_partition}, "
-            "so only CPUs are checked; to check GPUs, add --gpus-per-node N",
-            file=sys.stderr,
-        )
+        partition = options.partition or site.gpu_partition
+        problem = f"sinfo does not answer or shows no GPUs in partition {partition}"
+        fix = "add --gpus-per-node N, or check only the CPUs with --gpus-per-node 0"
+        if not options.dry_run:
+            raise ConfigError("the number of GPUs to check is unknown", got=problem, fix=fix)
+        # A dry run may be made away from the cluster, where the real command would find the GPUs.
+        print(f"note: {problem}, so this plan is for CPUs; {fix}", file=sys.stderr)
     return size
 
 

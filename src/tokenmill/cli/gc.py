@@ -119,6 +119,8 @@ def gc(
     The command deletes the files that dead attempts have left behind. For finished training jobs, it deletes
     all checkpoints except the final result and the permanent ones. It also packs the records and logs of
     finished shards into fewer files. Without a run, it looks only at the caches.
+
+    The exit code is 1 if a run is skipped or unreadable, or if a file cannot be deleted.
     """
     if not run_dir:
         _collect_caches(options, output, dry_run=dry_run, needs_run=release or superseded)
@@ -151,7 +153,8 @@ def gc(
     print_runs = functools.partial(_print_results, results, total, request, run_dir)
     _show_with_caches(value, print_runs, quiet, output, frees=options.cache)
     _warn_of_left(left_files.values())
-    if failures:
+    has_kept_all_results = (release or superseded) and needed.has_failed
+    if failures or has_kept_all_results:
         raise typer.Exit(1)
 
 
@@ -196,7 +199,7 @@ def _visit_computed_caches(*, frees: bool, dry_run: bool) -> tuple[dict[str, dic
         use = disk.measure_folders([str(folder)], None if frees else disk.MAX_MEASURED_FILES)
         freed_bytes = 0
         if frees:
-            freed_bytes = use.num_bytes if dry_run else free_cache(folder, print_warning)
+            freed_bytes = use.num_bytes if dry_run else free_cache(folder)
             verb = "would be removed" if dry_run else "removed"
             lines.append(f"cached {description}: {units.size(freed_bytes)} {verb} from {folder}")
         elif use.num_bytes:
@@ -222,6 +225,12 @@ def _collect_run(run_dir: str, request: _Request) -> dict[str, Any]:
     """Clean up one run, and return a JSON-compatible summary of what was removed."""
     run = read_run(run_dir)
     refuse_unfinished(run_dir)
+    if request.superseded and not storage.is_local(run_dir) and list_earlier_jobs(run_dir):
+        raise ConfigError(
+            "superseded results cannot be removed from an object store",
+            where=run_dir,
+            fix="omit --superseded",
+        )
     dry_run = request.dry_run
     executor = make_idle_executor(load_placement(run_dir, request.placement))
     # Release first: with a full quota, this makes room for the archives that `collect` writes.
@@ -300,15 +309,16 @@ def _keep_results_that_others_read(jobs: Iterable[Job], run_dir: str, needed: Ne
 def _collect_superseded(run_dir: str, request: _Request, executor: Executor) -> list[dict[str, Any]]:
     """Return the size of each job folder that a newer one has replaced. ``--superseded`` removes them."""
     if not storage.is_local(run_dir):
-        if request.superseded:
-            print_warning(f"warning: --superseded removes nothing on an object store: {run_dir}")
         return []
     jobs, reasons = find_superseded(run_dir, request.needed)
     if request.superseded:
         for url, reason in reasons.items():
             print_warning(f"note: {_label(url)} stays: {reason}")
     if request.superseded and not is_complete(run_dir) and list_earlier_jobs(run_dir):
-        print_warning(f"warning: the superseded results of {run_dir} are kept until the run is complete")
+        print_warning(
+            f"note: the superseded results of {run_dir} are kept until the run is complete, "
+            "since its jobs may continue from them"
+        )
     if request.superseded and jobs and not request.dry_run:
         confirm_run(run_dir)
         refuse_live(run_dir, [job.folder for job in jobs], executor)

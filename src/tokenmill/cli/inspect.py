@@ -15,7 +15,6 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.api.options import print_warning
 from tokenmill.api.passes.commands import search_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
@@ -121,8 +120,10 @@ def _inspect(
         _show_wrong_answers(run_dir, options, output)
         return
     if options.limit != InspectOptions().limit:
-        print_warning(
-            "warning: --limit applies only to the hits of --search; for the page, use --per-domain N"
+        raise ConfigError(
+            "--limit applies only to the hits of --search",
+            where="--limit",
+            fix="add --search QUERY, or limit the page's documents with --per-domain N",
         )
     value = _write_page(run_dir, job, options)
     output.show(value, lambda: print(value["page"]), quiet=value["page"])
@@ -159,7 +160,11 @@ def _show_wrong_answers(run_dir: str, options: InspectOptions, output: Output) -
     has_page = not (options.query or options.model or options.task) and _has_documents(run_dir)
     defaults = InspectOptions()
     if not has_page and (options.domains, options.per_domain) != (defaults.domains, defaults.per_domain):
-        print_warning("warning: --domains and --per-domain apply to documents; for answers, use --limit N")
+        raise ConfigError(
+            "these options apply only to documents, but the command shows answers",
+            where="--domains, --per-domain",
+            fix="omit them, and limit the answers with --limit N",
+        )
     page_summary = _write_page(run_dir, "", options) if has_page else {}
     evaluated = read_items(run_dir)
     wrong = wrong_answers.select_wrong_answers(

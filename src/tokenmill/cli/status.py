@@ -136,7 +136,8 @@ def _show_checkpoints(run_dir: str, job: str, output: Output, *, has_other_optio
 def _require_runs(folders: Sequence[str]) -> list[str]:
     """Return the runs below the folders, and warn about each folder without a run.
 
-    Raises ``InputError`` if there is no run at all.
+    Raises ``InputError`` if there is no run at all, or if a folder does not exist. Other entries without a
+    run are no error, since ``runs/*`` also names log files.
     """
     urls = find_runs(folders, on_error=_warn)
     if not urls:
@@ -151,6 +152,9 @@ def _require_runs(folders: Sequence[str]) -> list[str]:
         is_listed = any(f"{url}/".startswith(storage.join(storage.absolute(folder), "")) for url in urls)
         # The folder's runs may have been listed under another path, so search it again before warning.
         if not is_listed and not find_runs([folder], on_error=lambda problem: None):
+            url = storage.absolute(folder)
+            if not storage.exists(url) and not storage.list_names(url):
+                raise InputError("the folder does not exist", where=folder, fix="check the path")
             _warn(f"no run was found in {folder}")
     return urls
 

@@ -4,7 +4,6 @@ from typing import Annotated
 
 import typer
 
-from tokenmill.api.options import print_warning
 from tokenmill.api.passes.commands import verify_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
@@ -34,7 +33,8 @@ def verify(
 ) -> None:
     """Check the output files of a run against their checksums.
 
-    The exit code is 1 if a file is missing or damaged.
+    The exit code is 1 if a file is missing or damaged. That includes the files of a model that the run reads
+    in place.
     """
     result = verify_run(PassPlace(run_dir, placement, jobs, output), job, repair=repair)
     if jobs.plan:
@@ -58,12 +58,13 @@ def verify(
             "unreadable files may be intact, so --repair skips them: check permissions and storage. "
             "To have such a file computed again, remove it and run with --repair"
         )
-    if problems := result["source_problems"]:
-        findings += f", {units.counted(len(problems), 'imported file')} unusable outside the run"
-        fix = "restore each file to use the imported model again; --repair cannot restore it"
-        print_warning("\n".join([*(f"warning: {problem}" for problem in problems), fix]))
+    source_problems = result["source_problems"]
+    if source_problems:
+        findings += f", {units.counted(len(source_problems), 'imported file')} unusable outside the run"
+        messages += source_problems
+        messages.append("restore each file to use the imported model again; --repair cannot restore it")
     checked = f"{units.counted(result['num_files'], 'file')}, {units.size(result['num_bytes'])}"
     messages.append(f"{checked}, {findings}{deleted_note}")
-    output.show(result, lambda: print(*messages, sep="\n"), quiet="\n".join(damaged_files))
-    if num_unreadable or (damages and not repair):
+    output.show(result, lambda: print(*messages, sep="\n"), quiet="\n".join(damaged_files + source_problems))
+    if num_unreadable or source_problems or (damages and not repair):
         raise typer.Exit(1)

@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 import safetensors
 import torch
+from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.api.passes.imported_files import list_source_problems
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.sources import STAMPS_NAME
+from tokenmill.cli import app
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -108,6 +110,8 @@ def test_verify_reports_changed_or_missing_source_of_in_place_import(source, tmp
         change(source)
         [problem] = list_source_problems(run)
         assert problem.endswith(f"{words}: {source}")
+    result = CliRunner().invoke(app, ["verify", run])
+    assert (result.exit_code, problem in result.stdout) == (1, True)
 
 
 def test_source_file_changed_during_in_place_import_is_refused(source, monkeypatch):

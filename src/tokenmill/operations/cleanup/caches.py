@@ -4,9 +4,9 @@
 """
 
 import os
-from collections.abc import Callable
 from pathlib import Path
 
+from tokenmill.errors import StorageError
 from tokenmill.native.folders import user_cache
 from tokenmill.native.model_cache import cache_folder
 
@@ -18,10 +18,13 @@ def list_computed_caches() -> dict[str, Path]:
     return {"models": cache_folder(), "kernels": user_cache() / "kernels"}
 
 
-def free_cache(folder: Path, warn: Callable[[str], None]) -> int:
+def free_cache(folder: Path) -> int:
     """Delete the files below a folder and return their total size in bytes.
 
     Running processes keep what they have already loaded.
+
+    Raises:
+        StorageError: some files could not be deleted. All others have been deleted.
     """
     num_bytes = 0
     errors = []
@@ -35,5 +38,10 @@ def free_cache(folder: Path, warn: Callable[[str], None]) -> int:
         except OSError as error:
             errors.append(error.strerror)
     if errors:
-        warn(f"warning: {len(errors):,} of the files in {folder} could not be removed: {errors[0]}")
+        raise StorageError(
+            f"{len(errors):,} of the cached files could not be removed",
+            where=str(folder),
+            got=str(errors[0]),
+            fix="check who owns these files, and that you may write to their folders",
+        )
     return num_bytes

@@ -135,6 +135,8 @@ class NeededResults:
         self._drops_superseded = drops_superseded
         self._lost_readers: dict[str, dict[str, str]] = {}
         """For each job folder, the reading runs that cannot be found, with the files that register them."""
+        self.has_failed = False
+        """Whether a question was asked while a run was unreadable, so that all results count as needed."""
 
     def is_read(self, folder: JobFolder) -> bool:
         """Return whether a job's results may be the input of a recipe or the base model of an adapter."""
@@ -188,7 +190,8 @@ class NeededResults:
                 "warning: intermediate results, imports and superseded results are kept, since an unreadable "
                 f"run may use them: {problem}. Repair that folder, or move it elsewhere"
             )
-        return None if self._problems else uses
+        self.has_failed = bool(self._problems)
+        return None if self.has_failed else uses
 
     def _find_readers(self, run_url: str, uses: _Uses) -> set[str]:
         """Return the runs that have read a run's results. Results whose reader cannot be found are kept."""
