@@ -80,7 +80,6 @@ NOT_IN_CASES = {
     "executors/control/obstacles.py:_act": 1,
     # A dry run executes none of a run's code, so it asks for no trust.
     "executors/control/trust.py:_confirm_authors": 1,
-    "executors/control/trust.py:require_consent": 1,
     "executors/control/trust.py:confirm_remote_modules": 1,
 }
 """The number of refusals in each function that no case reaches."""
@@ -513,15 +512,15 @@ def test_dry_run_stores_no_token_of_the_shell(executor, monkeypatch):
 @pytest.mark.parametrize(
     ("url", "site", "named"),
     [
-        ("s3://bucket/texts", {}, ["AWS_ENDPOINT_URL", "AWS_SECRET_ACCESS_KEY"]),
-        ("s3://bucket/texts", {"environment": ["AWS_ENDPOINT_URL"]}, ["AWS_SECRET_ACCESS_KEY"]),
-        ("s3://bucket/texts", {"secrets": {"AWS_SECRET_ACCESS_KEY": "/key"}}, ["AWS_ENDPOINT_URL"]),
-        ("s3://bucket/texts", {"setup": ["export AWS_ENDPOINT_URL=x"]}, ["AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {}, ["AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {"environment": ["PATH"]}, ["AWS_SECRET_ACCESS_KEY"]),
+        ("s3://bucket/texts", {"secrets": {"AWS_SECRET_ACCESS_KEY": "/key"}}, []),
+        ("s3://bucket/texts", {"setup": ["export AWS_SECRET_ACCESS_KEY=$(cat key)"]}, []),
         ("s3://bucket/texts", {"flags": {"export": "ALL"}}, []),
         ("/data/texts", {}, []),
     ],
 )
-def test_run_on_slurm_warns_of_s3_variables_that_its_jobs_will_lack(url, site, named, monkeypatch):
+def test_run_on_slurm_passes_the_s3_endpoint_and_warns_of_missing_keys(url, site, named, monkeypatch):
     for name in [name for name in os.environ if name.startswith(("AWS_", "FSSPEC_S3"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
@@ -533,6 +532,7 @@ def test_run_on_slurm_warns_of_s3_variables_that_its_jobs_will_lack(url, site, n
     check = executor.check_run(RunRequest(recipe=recipe, run_url=storage.absolute("run"), jobs=recipe.jobs))
     assert re.findall(r"AWS_\w+", " ".join(check.warnings)) == named
     assert "key-of-this-test" not in " ".join(check.warnings)
+    assert "AWS_ENDPOINT_URL" in executor.site.environment
 
 
 def test_new_map_is_checked_by_its_executor_once(monkeypatch):

@@ -26,10 +26,11 @@ from tokenmill.api.saved_command import describe_command
 from tokenmill.api.tuning.threads import choose_threads
 from tokenmill.backends.slurm.scripts.request import part_flags
 from tokenmill.cli import app
+from tokenmill.cli.resources import ResourceOptions
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.idle_gpus import check_gpus_per_task
 from tokenmill.executors.sites.command_line import with_options
-from tokenmill.executors.sites.conflicts import describe_conflicts
+from tokenmill.executors.sites.conflicts import describe_conflicts, refuse_overruled_gpu_type
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
@@ -184,6 +185,20 @@ def test_planned_core_hours_use_the_time_limit_in_the_batch_script(time, monkeyp
     assert any("replaces the request of split" in line for line in plan.summary["warnings"])
 
 
+def test_gpu_type_is_refused_unless_the_gpu_flag_of_the_site_has_that_type():
+    site = Site(name="lab", flags={"gres": "gpu:a100:4"})
+    refuse_overruled_gpu_type([GANG], with_options(site, {"gpu_type": "a100"}))
+    with pytest.raises(ConfigError, match="would replace --gpu-type"):
+        refuse_overruled_gpu_type([GANG], with_options(site, {"gpu_type": "h100"}))
+
+
+def test_time_of_an_evaluation_or_server_is_refused_if_the_site_would_replace_it():
+    placement = PlacementOptions(site="lab.yaml")
+    ResourceOptions(time="240", mem="8G").check_site(placement, has_gpus=True)
+    with pytest.raises(ConfigError, match="would replace --time"):
+        ResourceOptions(time="12:00:00").check_site(placement, has_gpus=True)
+
+
 def test_multi_rank_job_with_idle_gpus_gets_a_warning():
     kind = JobKind(role="sft", is_built_in=True)
     job = replace(GANG, resources=Resources(tasks=2, gpus=4), declared_kind=kind)
@@ -279,12 +294,12 @@ def test_resume_warns_of_site_settings_that_older_frozen_code_reads_differently(
 
 
 @pytest.mark.not_quick
-def test_resume_warns_of_overridden_time_and_passes_site_once_to_frozen_code(fake_slurm, monkeypatch):
+def test_resume_refuses_overridden_time_and_passes_site_once_to_frozen_code(fake_slurm, monkeypatch):
     fake_slurm.configure(max_running=0)
     Path("lab.yaml").write_text("flags: {time: 00:30:00}\n")
     invoke(f"{RUN} --site lab.yaml --detach")
     invoke("cancel run")
-    assert "split (12 h 0 min)" in invoke("resume run --time 12:00:00 --detach --quiet")
+    assert "would replace --time" in invoke("resume run --time 12:00:00 --detach --quiet", code=1)
     restart = mock.Mock()
     monkeypatch.setattr("os.execve", restart)
     for typed in (["--site", "lab.yaml"], ["--site=lab.yaml"]):

@@ -90,13 +90,13 @@ def test_dry_run_rejects_the_same_notification_targets_as_a_real_run(world, targ
     assert dry.stderr == real.stderr
 
 
-def test_dry_run_sends_no_notification_and_only_warns_of_bad_targets_for_an_existing_run(world, webhook):
+def test_dry_run_sends_no_notification_and_an_existing_run_refuses_a_new_bad_target(world, webhook):
     url, received = webhook
     assert run("--notify", url, "--dry-run").exit_code == 0
     assert not received
     run()
-    dry = run("--notify", "pigeon:home", "--dry-run")
-    assert (dry.exit_code, "warning: no notification" in dry.stderr) == (0, True)
+    assert run("--notify", "pigeon:home", "--dry-run").exit_code == 1
+    assert invoke("resume", "run", "--notify", "pigeon:home").exit_code == 1
 
 
 def test_webhook_url_given_directly_is_not_saved_in_the_run_folder(world, webhook):
@@ -359,11 +359,13 @@ def test_attach_shell_prints_an_srun_command_for_the_running_job(world, fake_slu
         "environment: [PATH, FAKE_SLURM_STATE, FAKE_SLURM_PYTHON]\npoll_seconds: 0.2\n"
         f"variables: {{PYTHONPATH: '{RECIPES}'}}\n"
     )
-    slow = ("--set", "jobs.split.config.seconds=600", "--detach", "--notify", "http://127.0.0.1:1/hook")
-    left_alone = run("--site", "site.yaml", *slow, executor="slurm")
+    slow = ("--site", "site.yaml", "--set", "jobs.split.config.seconds=600", "--detach")
+    refused = run(*slow, "--notify", "http://127.0.0.1:1/hook", executor="slurm")
+    assert (refused.exit_code, "a detached run cannot notify it" in refused.stderr) == (1, True)
+    (world / "hook").write_text("http://127.0.0.1:1/hook")
+    left_alone = run(*slow, "--notify", "file:hook", executor="slurm")
     assert left_alone.exit_code == 0
     assert "notifications are sent from compute nodes" in left_alone.stderr
-    assert "a webhook's URL is a secret and is not saved" in left_alone.stderr
     shown = once_it_runs("attach", "run", "split", "--shell")
     assert shown.stdout.startswith("srun --overlap --jobid=")
     assert shown.stdout.endswith(" --pty bash\n")

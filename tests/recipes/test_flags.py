@@ -345,6 +345,7 @@ def test_recipe_shorthand_expands_to_recipe_name_and_flags(words, recipe, flags,
         ("sft --grad-accum 4 --set sft.batch_size=2", "--set replaces jobs.sft.config.batch_size=32"),
         ("sft --grad-accum 4 --sweep sft.tasks=1,2", "depends on the swept key"),
         ("llama-135m --min-lr 1e-4 --sweep lr=1e-3,2e-3", "depends on the swept key"),
+        ("llama-135m --min-lr 1e-4 --min-ratio 0.5", "two flags set the same option"),
         ("mup-sweep --job narrow --min-lr 1e-4", "depends on the swept key"),
         ("dpo --grad-accum 2 --set jobs.dpo.resources=${jobs.reference.resources}", "ranks is not known"),
     ],
@@ -544,19 +545,6 @@ def test_python_run_raises_config_error_for_invalid_keyword(keywords, message):
         tokenmill.run("own.yaml", "run", **keywords)
 
 
-@pytest.mark.parametrize(
-    ("line", "is_unused"),
-    [
-        ("sft --limit 5", True),
-        ("sft --limit 5 --suite instruct", False),
-        ("sft --epochs 2 --steps 5", True),
-        ("sft --epochs 2 --steps 0", False),
-    ],
-)
-def test_option_value_that_no_job_reads_is_reported_as_having_no_effect(line, is_unused):
-    assert any("no effect" in note for note in recipes.replaced_mappings(*translate(line))) == is_unused
-
-
 @pytest.mark.not_quick
 def test_kto_loss_keeps_preference_pairs_that_reward_model_also_reads():
     [job] = [job for job in load("back-to-basics --job dpo --loss-type kto").jobs if job.name == "ranked"]
@@ -649,10 +637,8 @@ def test_arguments_are_split_into_command_options_and_recipe_flags(typed, own, f
     [
         ('flags: {mem: ""}', "--mem 8G", 1),
         ('flags: {mem: "0"}', "--mem-per-cpu 8G", 1),
-        ("flags: {mem: 4G}", "--mem 8G", 1),
-        ('flags: {cpus_per_task: "4"}', "-c 1", 1),
         ('flags: {cpus_per_task: "1"}', "-c 1", 0),
-        ('flags: {time: ""}', "--time 60", 1),
+        ('flags: {time: "1:00:00"}', "--time 60", 0),
         ('flags: {mem: ""}', "--time 60", 0),
         ('gpu_jobs: {flags: {mem: "0"}}', "--mem 8G", 0),
     ],
@@ -660,6 +646,21 @@ def test_arguments_are_split_into_command_options_and_recipe_flags(typed, own, f
 def test_site_flag_that_overrides_resource_flag_is_reported_once(project, site, typed, count):
     (project / "site.yaml").write_text(site)
     assert invoke(f"plan own.yaml --data a.jsonl --site site.yaml {typed}").count("the flag `") == count
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize(
+    ("site", "typed"),
+    [
+        ("flags: {mem: 4G}", "--mem 8G"),
+        ("flags: {mem_per_cpu: 8G}", "--mem 8G"),
+        ('flags: {cpus_per_task: "4"}', "-c 1"),
+        ('cpu_jobs: {flags: {time: "30"}}', "--time 60"),
+    ],
+)
+def test_resource_flag_that_the_site_would_replace_is_refused(project, site, typed):
+    (project / "site.yaml").write_text(site)
+    assert "would replace --" in invoke(f"plan own.yaml --data a.jsonl --site site.yaml {typed}", code=1)
 
 
 @pytest.mark.parametrize("options", [{"executor": "slurm"}, {"partition": "short"}])

@@ -24,6 +24,7 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.refusals import LOCAL_GPUS_TAG, RunCheck, RunRequest, check_detach
+from tokenmill.executors.sites.conflicts import refuse_overruled_gpu_type
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.graph import lay_out, refuse_foreign, refuse_unwritable_folder
@@ -71,6 +72,10 @@ def check_run(
         check.refusals.insert(0, partner_refusal)
     if adapter.request_checker:
         check.add_exceeded_limits(adapter.request_checker.check_requests(request.jobs))
+    if adapter.limit_policy:  # a site's flags apply only to what is submitted
+        changed_jobs = [job for job in jobs if job.name not in request.unchanged_jobs]
+        with check.collecting():
+            refuse_overruled_gpu_type(changed_jobs, site_of(executor))
     with check.collecting():
         check_detach(executor, detach=request.detach)
     _check_folder_contents(request, executor, check)

@@ -20,7 +20,8 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import AllocatedNode, MeasuresAllocation
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.sites.conflicts import find_overruling_flag
+from tokenmill.executors.sites.conflicts import find_unlimited_memory, refuse_overruled_option
+from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.flags.allocation import FILL_FLAG
 from tokenmill.recipes.flags.resources import NodeFacts
@@ -33,6 +34,10 @@ from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 __all__: list[str] = []
+
+
+class ImpliedFlag(TypedFlag):
+    """A flag that a command has derived itself. Like a recipe's request, it yields to the flags of a site."""
 
 
 def resolve_flags(
@@ -84,7 +89,7 @@ def resolve_flags(
     for note in notes:
         print_note(note)
     if submitting_site:
-        _warn_of_overruled(flags, values, overrides, submitting_site)
+        _check_site_flags(flags, values, overrides, submitting_site)
     return overrides
 
 
@@ -118,25 +123,28 @@ def _measure_allocation(executor: Executor, *, is_plan: bool) -> list[AllocatedN
     return nodes
 
 
-def _warn_of_overruled(
+def _check_site_flags(
     flags: Sequence[TypedFlag],
     values: yaml_values.Values,
     overrides: Sequence[yaml_values.Override],
     site: Site,
 ) -> None:
-    """Warn about each resource flag that an sbatch flag in the site's file overrides."""
+    """Refuse a resource flag that an sbatch flag in the site's file would override."""
     jobs = read_mapping(preview_overrides(values, overrides).mapping, "jobs")
     changed = {override.path[1] for override in overrides if override.path[2:3] == ("resources",)}
     requests = [read_mapping(job, "resources") for name, job in jobs.items() if name in changed]
     for flag in flags:
-        site_flags = {
-            find_overruling_flag(find_standard_name(flag.name), request, site) for request in requests
-        }
-        for site_flag in sorted(site_flags - {""}):
-            print_warning(
-                f"warning: the flag `{site_flag}` of site {site.name} replaces {flag} in the request to "
-                "SLURM. To use each job's own value, remove it from `flags` in the site's file"
-            )
+        if isinstance(flag, ImpliedFlag):
+            continue
+        option = find_standard_name(flag.name)
+        for request in requests:
+            refuse_overruled_option(option, " ".join(flag.words), request, site)
+        if option in MEMORY:
+            for site_flag in sorted({find_unlimited_memory(request, site) for request in requests} - {""}):
+                print_note(
+                    f"the flag `{site_flag}` of site {site.name} leaves the memory to the cluster, "
+                    f"so {flag} is not passed to SLURM"
+                )
 
 
 def print_note(text: str) -> None:

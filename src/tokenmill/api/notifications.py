@@ -3,7 +3,7 @@
 ``api.driving`` wraps the driver in a ``Notifier``, and commands that finish or inspect a run use the same
 code. A *target* is a recipient as the user writes it, such as ``mailto:ADDRESS`` or a webhook. A *channel* is
 the object that sends to one target, and an *outbox* delivers a run's alerts through one channel. A failure to
-notify is a warning, and never stops a run that has started.
+notify is a warning, and never stops a run that has started. Only a target that a command adds must be valid.
 """
 
 import contextlib
@@ -114,12 +114,13 @@ def warn_if_detached(telling: NotifyOptions, executor: Executor) -> None:
         )
 
 
-def warn_of_unsaved_targets(telling: NotifyOptions) -> None:
-    """Warn that later drivers will not know the webhooks that were given as URLs."""
+def refuse_unsaved_targets(telling: NotifyOptions) -> None:
+    """Refuse a webhook that is given as a URL to a detached run, whose drivers would never know it."""
     if any(target.startswith(_URL_SCHEMES) for target in telling.notify or ()):
-        _warn(
-            "a webhook's URL is a secret and is not saved, so it gets no notifications after this command "
-            "has ended; write the URL into a file and pass --notify file:PATH"
+        raise ConfigError(
+            "a webhook's URL is a secret and is not saved, so a detached run cannot notify it",
+            where="--notify",
+            fix="write the URL into a file that only you can read, and pass --notify file:PATH",
         )
 
 
@@ -162,22 +163,29 @@ def _open_run_channels(
 ) -> list["Channel"]:
     """Return the notification senders for a run's driver.
 
-    An invalid target stops a new run, but not a resumed one.
+    An invalid target stops a command only if it is new to the run. A saved target, such as a file that has
+    since been deleted, must not keep the run from continuing.
     """
     for target in (*(options.notify or ()), *site_of(executor).notify):
         kind, _, path = _absolute(target).partition(":")
         line = exposure_warning(path, "webhook") if kind == "file" else ""
         if line:
             warn(line)
-    is_new = not is_run(run_dir)
-    return _open_channels(options.notify or (), site_of(executor), None if is_new else warn)
+    targets = options.notify or ()
+    site = site_of(executor)
+    if not is_run(run_dir):
+        return _open_channels(targets, site, None)
+    saved_targets = load_notify_options(run_dir, NotifyOptions()).notify or ()
+    new_targets = [target for target in targets if _absolute(target) not in saved_targets]
+    _open_channels(new_targets, replace(site, notify=()), None)  # raises for an invalid target
+    return _open_channels(targets, site, warn)
 
 
 def check_targets(run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:
     """Check the notification targets as the driver would, without sending anything.
 
     Raises:
-        ConfigError: a target of a new run is invalid. For a resumed run, this is only a warning.
+        ConfigError: a target that is new to the run is invalid.
     """
     _open_run_channels(run_dir, telling, executor, Warnings(redactor))
 
@@ -226,7 +234,7 @@ class Notifier:
     which needs no access to the run folder.
 
     Raises:
-        ConfigError: a target of a new run is invalid. For a resumed run, this is only a warning.
+        ConfigError: a target that is new to the run is invalid.
     """
 
     def __init__(self, run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:

@@ -241,12 +241,13 @@ def make_executor(
 
     Args:
         placement: the options.
-        run_dir: folder of the run, for the rendezvous of torchrun's ranks.
+        run_dir: folder of the run, for its saved dependency and the rendezvous of torchrun's ranks.
         only_look: nothing will be submitted, so the scheduler's programs may be missing.
         needs_site: if False, a site that cannot be read, such as a colleague's, is replaced by an empty one.
 
     Raises:
-        ConfigError: the executor or the site is unknown, or the executor does not have a given option.
+        ConfigError: the executor or the site is unknown, or the executor does not have a given option, or
+            cannot wait for the run's dependency.
         SubmissionError: the slurm executor lacks SLURM's programs, or the mpi executor an MPI library.
         MissingExtraError: the mpi executor lacks mpi4py.
     """
@@ -256,6 +257,8 @@ def make_executor(
     _check_options(placement, cls)
     _check_requeue(placement, cls)
     _check_batch_script(placement, cls)
+    if run_dir:
+        _check_saved_dependency(placement, run_dir)
     system.allow_usual_open_files()  # tasks inherit the limit
     # The executor gets only those of these arguments that its constructor declares.
     offered: dict[str, Any] = {"only_look": only_look, "run_url": storage.absolute(run_dir)}
@@ -336,6 +339,18 @@ def _check_options(placement: PlacementOptions, cls: Any) -> None:
             where="--begin",
             expected=expected,
             got=placement.begin,
+        )
+
+
+def _check_saved_dependency(placement: PlacementOptions, run_dir: str) -> None:
+    """Refuse an executor that would start the run although it still waits for other jobs or runs."""
+    dependency = read_open_dependency(storage.absolute(run_dir))
+    if placement.dependency is None and dependency and str(dependency) and not uses_sbatch(placement):
+        raise ConfigError(
+            "the run has a dependency that is not yet fulfilled, and only SLURM can wait for it",
+            where=f"--executor {placement.executor_name}",
+            got=str(dependency),
+            fix="omit --executor, or start the run at once by adding --dependency ''",
         )
 
 
@@ -490,7 +505,8 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
     if storage.exists(_placement_url(run_dir)):
         _warn_of_queued_jobs(run_dir, placement)
     _save_sbatch_options(run_dir, placement)
-    _save_dependency(run_dir, placement)
+    if placement.dependency is not None:  # without the option, a run keeps its dependency
+        set_dependency(run_dir, placement.dependency)
     value = {"executor": placement.executor_name, "site": site_url, "workers": placement.workers}
     storage.write_atomic(_placement_url(run_dir), storage.dump_json(value))
     if site_url:
@@ -498,17 +514,6 @@ def save_placement(run_dir: str, placement: PlacementOptions) -> None:
         prices = Prices(core_hour=loaded_site.core_hour_cost, gpu_hour=loaded_site.gpu_hour_cost)
         record_prices(run_dir, prices)
         storage.write_atomic(_site_copy(run_dir, site_url), _site_without_webhooks(site_url, loaded_site))
-
-
-def _save_dependency(run_dir: str, placement: PlacementOptions) -> None:
-    """Record the value of ``--dependency``. Without the option, a run on SLURM keeps its dependency."""
-    if placement.dependency is not None:
-        set_dependency(run_dir, placement.dependency)
-        return
-    dependency = read_open_dependency(run_dir)
-    if dependency and str(dependency) and not uses_sbatch(placement):
-        warn_once(f"the run no longer uses SLURM, so it no longer waits for {dependency}")
-        set_dependency(run_dir, "")
 
 
 def _sbatch_options_url(run_dir: str) -> str:

@@ -72,7 +72,7 @@ def _drive(
     scope = _watch_for_changes(run_dir, typed_placement)
     placement = load_placement(run_dir, typed_placement)
     run = read_run(run_dir)
-    executor = make_executor(placement)
+    executor = make_executor(placement, run_dir)
     check_kind(controller, executor)
     if detach or controller == "process":  # a user has typed this command
         forget_refusals(run_dir)

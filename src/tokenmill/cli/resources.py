@@ -11,9 +11,11 @@ from typing import Annotated
 import typer
 
 from tokenmill.api.options import print_warning
+from tokenmill.api.placement import PlacementOptions, load_placed_site, uses_sbatch
 from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
+from tokenmill.executors.sites.conflicts import refuse_overruled_option
 
 __all__: list[str] = []
 
@@ -55,6 +57,14 @@ class ResourceOptions:
                     "the limit must be above 0", where=_FLAG_BY_FIELD[name], fix="--time 2:00:00 --mem 64G"
                 )
         return limits
+
+    def check_site(self, placement: PlacementOptions, *, has_gpus: bool) -> None:
+        """Raise ``ConfigError`` if a flag in the site's file would override ``--time`` or ``--mem``."""
+        typed = {option: value for option, value in (("time", self.time), ("mem", self.mem)) if value}
+        site = load_placed_site(placement) if typed and uses_sbatch(placement) else None
+        if site:
+            for option, value in typed.items():
+                refuse_overruled_option(option, value, {"gpus": has_gpus}, site)
 
     def choose_device(self, device: str) -> str:
         """Return the device that ``--gpus`` implies, or raise ``ConfigError`` if ``--device`` conflicts."""

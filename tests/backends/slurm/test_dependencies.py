@@ -201,8 +201,9 @@ def test_resumed_run_waits_for_its_dependency_again_unless_a_new_one_replaces_it
     assert queue["gate"][1] == f"afterany:{queue['dependency'][0]}"
     assert "cannot wait for itself" in invoke("resume run --detach --dependency afterok:run", code=1)
 
-    # A local resume leaves no dependency open.
-    invoke("resume run --executor local")
+    # A local resume cannot wait, so the user must drop the dependency.
+    assert "only SLURM can wait for it" in invoke("resume run --executor local", code=1)
+    invoke("resume run --executor local --dependency=")
     assert not str(read_open_dependency(str(Path("run").absolute())))
 
 

@@ -1,8 +1,8 @@
 """Warn when a site's settings give jobs something other than what they request.
 
-The ``api`` package shows these warnings before a run is submitted. A site's sbatch ``flags`` override a job's
-requests, since they hold the computing centre's rules. The final jobs are compared with those flags, so it
-does not matter whether a request came from the recipe, from ``--set`` or from an option such as ``--time``.
+The ``api`` package shows these warnings before a run is submitted. A site's sbatch ``flags`` override the
+requests of a recipe, since they hold the computing centre's rules. An option that the user has typed, such as
+``--time``, is never overridden. If the site's flags contradict it, the command is refused.
 """
 
 import math
@@ -24,6 +24,8 @@ __all__: list[str] = []
 
 _MAX_SHOWN = 4
 _REQUEST_FLAGS = {"time", "cpus-per-task", "cpus-per-gpu", "ntasks", *MEMORY, *GPUS}
+_TYPED_REQUESTS = (frozenset({"time"}), MEMORY, frozenset({"cpus-per-task", "cpus-per-gpu"}))
+"""Groups of flags that request the same thing, and that a user can leave to the site."""
 
 
 def describe_conflicts(jobs: Sequence[Job], site: Site) -> list[str]:
@@ -49,25 +51,75 @@ def _describe_unset(site: Site) -> Iterator[str]:
             )
 
 
-def find_overruling_flag(option: str, resources: Mapping[str, Any], site: Site) -> str:
-    """Return the site's flags that override a command-line option, or "" if there are none.
+def refuse_overruled_option(option: str, value: str, resources: Mapping[str, Any], site: Site) -> None:
+    """Raise ``ConfigError`` if the site's flags would replace a typed request for time, memory or cores.
 
-    This covers the cases that ``describe_conflicts`` skips. A job does not show whether a default value was
-    given explicitly. And a site that requests no memory, or all of it, must not cause a warning for every
-    recipe.
+    Args:
+        option: the option's name in ``sbatch``, such as "time" or "mem-per-cpu".
+        value: its value, as it was typed.
+        resources: the ``resources`` of a job to which the option applies. They select the site's section.
+        site: the site, with all its sections.
     """
+    rivals = next((group for group in _TYPED_REQUESTS if option in group), frozenset())
+    for name, site_value in _read_job_flags(resources, site).items():
+        if name not in rivals or (name in MEMORY and _is_unlimited_memory(site_value)):
+            continue
+        if name != option or _read_amount(name, str(site_value)) != _read_amount(name, value):
+            raise ConfigError(
+                f"a flag of site {site.name} would replace --{option} in the request to SLURM",
+                where=f"--{option} {value}",
+                got=f'{name}: "{site_value}"',
+                fix=f"remove `{name}` from `flags` in the site's file, or omit --{option}",
+            )
+
+
+def refuse_overruled_gpu_type(jobs: Sequence[Job], site: Site) -> None:
+    """Raise ``ConfigError`` if ``--gpu-type`` is given, but the site's flags do not name that type."""
+    gpu_type = read_options(site).get("gpu_type")
+    if not gpu_type:
+        return
+    for section in {job.resources.section for job in jobs if job.resources.mean_gpus}:
+        for name, value in with_dashes(site.for_kind(has_gpus=True, section=section).flags).items():
+            if (
+                value
+                and canonical_name(name, value) in GPUS
+                and gpu_type not in re.split("[,:=]", str(value))
+            ):
+                raise ConfigError(
+                    f"a flag of site {site.name} would replace --gpu-type in the request to SLURM",
+                    where=f"--gpu-type {gpu_type}",
+                    got=f'{name}: "{value}"',
+                    fix=f"remove `{name}` from `flags` in the site's file, or write the type into that flag",
+                )
+
+
+def find_unlimited_memory(resources: Mapping[str, Any], site: Site) -> str:
+    """Return the site's flags that request no memory for a job, or all of a node's, or "" if there are none.
+
+    ``describe_conflicts`` skips these flags, since they would cause a warning for every recipe.
+    """
+    flags = _read_job_flags(resources, site)
+    names = [name for name in sorted(MEMORY & flags.keys()) if _is_unlimited_memory(flags[name])]
+    return ", ".join(f'{name}: "{flags[name] or ""}"' for name in names)
+
+
+def _read_job_flags(resources: Mapping[str, Any], site: Site) -> Flags:
     has_gpus = bool(resources.get("gpus"))
-    flags = with_dashes(site.for_kind(has_gpus=has_gpus, section=resources.get("section", "")).flags)
-    overruling = []
-    if option in MEMORY:
-        memory_flags = sorted(MEMORY & flags.keys())
-        # A memory flag that is empty requests no memory, and one that is zero requests all of it.
-        is_unlimited = all(re.fullmatch(r"(0+[A-Za-z]*)?", str(flags[name] or "")) for name in memory_flags)
-        if is_unlimited or resources.get("memory_bytes") == Resources.memory_bytes:
-            overruling = memory_flags
-    elif option == "cpus-per-task" and not has_gpus and resources.get("cpus") == Resources.cpus:
-        overruling = [option] if _read_number(flags.get(option)) > Resources.cpus else []
-    return ", ".join(f'{name}: "{flags[name] or ""}"' for name in overruling)
+    return with_dashes(site.for_kind(has_gpus=has_gpus, section=resources.get("section", "")).flags)
+
+
+def _is_unlimited_memory(value: str | bool) -> bool:
+    """Return whether a memory flag is empty, which requests no memory, or zero, which requests all of it."""
+    return bool(re.fullmatch(r"(0+[A-Za-z]*)?", str(value or "")))
+
+
+def _read_amount(name: str, value: str) -> float:
+    """Return the minutes, bytes or cores that a flag requests."""
+    if name == "time":
+        return _count_minutes(value)
+    if name in MEMORY:
+        return parse_size(value, name, unit_bytes=2**20)
+    return _read_number(value)
 
 
 def describe_older_reading(values: Mapping[str, Any]) -> list[str]:
@@ -111,8 +163,6 @@ def _describe_options(jobs: Sequence[Job], site: Site) -> Iterator[str]:
     flags = {name.replace("_", "-") for name in site.for_kind(has_gpus=True).flags}
     if "gpu_type" in options and len(cpu_jobs) == len(jobs):
         yield "--gpu-type has no effect, since no job has GPUs; add --gpus N"
-    elif "gpu_type" in options and flags & {"gres", "gpus", "gpus-per-node", "gpus-per-task"}:
-        yield f"--gpu-type has no effect, since the flags of site {site.name} ask for the GPUs"
 
     # Mail.
     if "mail_user" in options and "mail-type" not in flags:

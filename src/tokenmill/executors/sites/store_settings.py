@@ -1,7 +1,7 @@
-"""Find the S3 settings of the user's shell that queued jobs will not get.
+"""Find the S3 keys of the user's shell that queued jobs will not get.
 
-A job inherits only the variables that its site names. The driver can then list an input on S3, while the jobs
-fail after their wait in the queue, or ask another store.
+A job inherits the shell's other S3 settings (see ``user_settings``), but only the keys that its site names.
+The driver can then list an input on S3, while the jobs fail after their wait in the queue.
 """
 
 from collections.abc import Sequence
@@ -13,31 +13,22 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__: list[str] = []
 
-_SETTINGS = (
-    *("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "FSSPEC_S3_ENDPOINT_URL", "AWS_CA_BUNDLE"),
-    *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"),
-)
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 
 
 def describe_lost_store_settings(recipe: Recipe, jobs: Sequence[Job], site: Site) -> list[str]:
-    """Return a warning if the recipe names a URL on S3, and a job will lack some of the shell's settings."""
+    """Return a warning if the recipe names a URL on S3, and a job will lack some of the shell's keys."""
     named_values = str([recipe.inputs, [job.config for job in jobs]])
     if "s3://" not in named_values and "s3a://" not in named_values:
         return []
     job_sites = [site.for_job(job.resources) for job in jobs]
-    in_shell = [name for name in (*_SETTINGS, *_KEYS) if user_variable(name) and name not in recipe.secrets]
+    in_shell = [name for name in _KEYS if user_variable(name) and name not in recipe.secrets]
     lost = [name for name in in_shell if not all(_is_passed(name, job_site) for job_site in job_sites)]
-    fixes = []
-    if settings := [name for name in lost if name in _SETTINGS]:
-        fixes.append(f"list {', '.join(settings)} under `environment`")
-    if keys := [name for name in lost if name in _KEYS]:
-        fixes.append(f"name a file for each of {', '.join(keys)} under `secrets`")
-    if not fixes:
+    if not lost:
         return []
     return [
-        "the run uses S3, but its jobs will not get the S3 variables of your shell. "
-        f"In the site's file, {', and '.join(fixes)}"
+        "the run uses S3, but its jobs will not get the S3 keys of your shell, and may be denied access. "
+        f"In the site's file, name a file for each of {', '.join(lost)} under `secrets`"
     ]
 
 

@@ -1,4 +1,4 @@
-"""Pass the user's cache, GPU, Hub, proxy and network variables to jobs, without site configuration.
+"""Pass the user's cache, GPU, Hub, S3, proxy and network variables to jobs, without site configuration.
 
 The ``api`` package applies this when it submits a run. A variable takes one of two routes:
 
@@ -38,6 +38,9 @@ _NAMES = (
     *("HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_ASSETS_CACHE", "HF_XET_CACHE"),
     *("HF_DATASETS_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "HF_HUB_OFFLINE", "HF_HUB_DISABLE_XET"),
     *("HF_HUB_DISABLE_IMPLICIT_TOKEN", "HF_HUB_DOWNLOAD_TIMEOUT", "HF_HUB_ETAG_TIMEOUT"),
+    *("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "FSSPEC_S3_ENDPOINT_URL", "AWS_CA_BUNDLE"),
+    *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"),
+    "AWS_EC2_METADATA_DISABLED",
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"),
     *("FSSPEC_WEB_DEADLINE_SECONDS", "FSSPEC_COMMONCRAWL_MIRROR"),
     *("WANDB_MODE", "WANDB_BASE_URL", "WANDB_ENTITY", "MLFLOW_TRACKING_URI", "MLFLOW_TRACKING_USERNAME"),
