@@ -268,11 +268,8 @@ def _check_jobs(
     # Custom layers are checked first, since the other checks of any job may need them.
     for job in recipe.jobs:
         if job.name not in complete:
-            idle_gpu_warnings = check_gpus_per_task(job)
-            for warning in (
-                *idle_gpu_warnings,
-                *check_stored_layers(recipe, job, origins[job.name], has_file=has_file),
-            ):
+            check_stored_layers(recipe, job, origins[job.name], has_file=has_file)
+            for warning in check_gpus_per_task(job):
                 warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:

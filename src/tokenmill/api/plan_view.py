@@ -45,7 +45,7 @@ from tokenmill.executors.planning.shortages import describe_shortages, describe_
 from tokenmill.executors.refusals import CLUSTER_LIMIT_TAG, DEADLOCK_TAG, SHORTAGE_TAG, RunCheck
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
 from tokenmill.html import units
-from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart
+from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart, with_recorded_edits
 from tokenmill.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
@@ -54,8 +54,6 @@ from tokenmill.operations.tables import print_first_scripts, print_one_script, p
 from tokenmill.recipes.keys.short import describe_short_keys
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
-from tokenmill.run_folder.changes import describe_kept_work
-from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__ = ["RunPlan", "show_plan"]
@@ -155,8 +153,9 @@ def load_for_plan(
     sized_overrides = with_budget_hardware(recipe, full_overrides, placement, hardware, run_dir)
     loaded, recipe = load_for_run(recipe, sized_overrides, run_dir)
     modules = find_user_modules(placement)
-    loaded = follow_edits(loaded, run_dir, view.warn, EditOptions(is_plan=True, modules=modules))
+    loaded = with_recorded_edits(loaded, storage.absolute(run_dir))
     try:
+        loaded = follow_edits(loaded, run_dir, view.warn, EditOptions(is_plan=True, modules=modules))
         refuse_costly_restart(loaded, run_dir)
     except InputChangedError as error:
         view.warn(f"`run` will stop: {error.what}. With `run`: {error.fix}")
@@ -195,7 +194,6 @@ def show_plan(
     """
     view = view or PlanView()
     _check_settings(recipe, run_dir, executor, view, output)
-    view.warnings += _list_kept_work(recipe, run_dir)
     check = check_run(recipe, run_dir, executor, admission_options or AdmissionOptions(), is_dry_run=True)
     _print_findings(check, output, is_smoke_test=bool(admission_options and admission_options.is_smoke_test))
     # Preview the jobs, and estimate those that are not complete.
@@ -297,15 +295,6 @@ def _has_deadlock(check: RunCheck) -> bool:
 
 def _describe_refusal(error: TokenmillError) -> str:
     return " ".join(problem_text(error).split())
-
-
-def _list_kept_work(recipe: Recipe, run_dir: str) -> list[str]:
-    """Return the run's warnings about changed inputs that restart nothing, such as large inputs."""
-    verified = recipe.contents.verified if recipe.contents else ()
-    uncompared = recipe.contents.uncompared if recipe.contents else ()
-    nodes = lay_out(recipe, storage.absolute(run_dir)).values()
-    warnings = [describe_kept_work(node.folder, verified, uncompared) for node in nodes]
-    return [warning for warning in warnings if warning]
 
 
 def _list_warnings(recipe: Recipe, previews: Sequence[JobPreview], executor: Executor) -> list[str]:

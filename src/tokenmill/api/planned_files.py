@@ -22,7 +22,7 @@ from tokenmill.listing.file_types import (
     survey_input,
 )
 from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths, needs_pin
+from tokenmill.listing.locations import files_of_paths, is_local_input
 from tokenmill.operations.report_sections.files import format_types
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.paths import has_manifest
@@ -89,7 +89,7 @@ def check_columns(recipe: Recipe, run_dir: str) -> None:
     if all(has_manifest(nodes[name].folder.url) for name in imports):
         return
     for name, (job, kind) in readers.items():
-        if has_manifest(nodes[job.name].folder.url) or any(map(needs_pin, recipe.inputs[name])):
+        if has_manifest(nodes[job.name].folder.url) or not all(map(is_local_input, recipe.inputs[name])):
             continue
         if error := _find_column_error(job, *_survey_files(recipe, name, kind, run_dir)):
             raise error

@@ -166,7 +166,7 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
         file, recipes.full_overrides(file, overrides, after=saved.overrides)
     )
     notes = recipes.replaced_mappings(file, overrides, after=saved.overrides)
-    for note in [*notes, *describe_conflicts(file, new_overrides)]:
+    for note in [*notes, *describe_conflicts(file, new_overrides, after=saved.overrides)]:
         print(note, file=sys.stderr)
     working_dir = saved.working_dir if os.access(saved.working_dir, os.X_OK) else os.getcwd()
     # Saved overrides stay even if a new one replaces them, since later ones may refer to what they added.

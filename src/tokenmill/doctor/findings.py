@@ -16,7 +16,6 @@ from tokenmill.base.installer import install_hint
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
-from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
 from tokenmill.html import units
 from tokenmill.run_folder.evidence.failures import at_fault
@@ -449,16 +448,13 @@ def _find_missing_compilers(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _find_weak_sandboxes(evidence: Evidence) -> Iterator[Finding]:
-    """Warn about nodes that cannot fully sandbox model-generated code.
+    """Warn about nodes that cannot sandbox model-generated code.
 
     This is not a fault, because jobs that run no such code can still use these nodes.
     """
-    refusals = evidence.values("node/sandbox", "refusal")
     ranks_by_text: dict[str, list[int]] = {}
-    for rank, isolation in evidence.values("node/sandbox", "isolation").items():
-        texts = [refusals[rank]] if rank in refusals else describe_gaps([isolation])
-        for text in texts:
-            ranks_by_text.setdefault(text, []).append(rank)
+    for rank, text in evidence.values("node/sandbox", "refusal").items():
+        ranks_by_text.setdefault(text, []).append(rank)
     fix = (
         "for benchmarks and rewards that run code, ask your administrators for user namespaces or a kernel "
         "with Landlock"

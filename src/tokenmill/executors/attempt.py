@@ -44,6 +44,7 @@ from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_chec
 from tokenmill.executors.kernel_needs import report_compiling
 from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.attempt_log import open_attempt_log
+from tokenmill.run_folder.changes import check_input_versions
 from tokenmill.run_folder.files.job_pause import open_pause
 from tokenmill.run_folder.files.logs import locate_log
 from tokenmill.run_folder.jobs.hardware import read_hardware
@@ -252,13 +253,14 @@ class _Attempt:
         return "done" if is_first else "late"
 
     def _call_entry(self) -> None:
-        """Load the entry and its config, check that a gang's GPUs and ranks are ready, and call the entry."""
+        """Load the entry and its config, check the inputs and a gang's GPUs and ranks, and call the entry."""
         task = self.task
         allow_imports(task.job.allow_modules)
         # A notebook may have redefined its function since the last attempt, so that one is not cached.
         load = values.load_entry if task.job.entry.startswith("__main__.") else _load_entry
         function, config_type = load(task.job.entry, f"job {task.job.name}")
         config: Any = values.build(config_type, task.job.config, where=f"job {task.job.name}, config")
+        check_input_versions(task)
         if task.job.layout == "gang":
             check_size(task)
             check_gpu_health(task)

@@ -39,6 +39,7 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, Work, describe_work
+from tokenmill.storage.beneath import open_unless_link
 from tokenmill.telemetry import Throttle
 
 __all__: list[str] = []
@@ -270,7 +271,7 @@ def _child_main(
 def _log_fatal_stacks(run_url: str, log_url: str) -> None:
     """Write the stack of a crash to the attempt's log, or to stderr if the log cannot be opened."""
     descriptor = 2  # standard error
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     with contextlib.suppress(OSError):
-        descriptor = os.open(RunLog(run_url, log_url).path, flags, 0o666)
+        descriptor = open_unless_link(str(RunLog(run_url, log_url).path), flags)
     faulthandler.enable(descriptor)

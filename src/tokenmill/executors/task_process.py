@@ -30,6 +30,7 @@ from tokenmill.run_folder.files.versions import code_digest
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
+from tokenmill.storage.beneath import open_unless_link
 
 __all__: list[str] = []
 
@@ -121,7 +122,7 @@ def redirect_to_log(job_url: str, url: str) -> None:
 
 def redirect_output(path: str) -> None:
     """Append this process's standard output and error to a local file."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o644)
+    descriptor = open_unless_link(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
 

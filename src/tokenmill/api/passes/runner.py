@@ -40,7 +40,7 @@ from tokenmill.errors import ConfigError, FormatError, IdentityError, JobError, 
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.driver_lock import lock_run
 from tokenmill.executors.control.polling import RunObserver
-from tokenmill.executors.control.trust import TRUST_OPTION, require_consent
+from tokenmill.executors.control.trust import TRUST_OPTION, confirm_run
 from tokenmill.executors.launch import Executor, is_queued
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.html import units
@@ -153,7 +153,7 @@ class PassPlace:
             uses_saved_class = "." in chosen.executor and not given.executor
             uses_saved_site = chosen.site and not given.site
             if uses_saved_class or uses_saved_site:
-                require_consent(self.run_url)
+                confirm_run(self.run_url)
             return chosen
         elif may_queue and deserves_queue and not given.workers and self._queue:
             return self._queue
@@ -180,7 +180,7 @@ class PassPlace:
     def is_trusted(self) -> bool:
         """Whether the run is trusted, so that its site's commands and its files of secrets may be used."""
         try:
-            require_consent(self.run_url)
+            confirm_run(self.run_url)
         except IdentityError:
             print_warning(
                 "warning: the run belongs to another user, so this command uses neither its site nor its "

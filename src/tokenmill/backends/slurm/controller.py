@@ -46,6 +46,7 @@ from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
 from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.outage import SchedulerOutage
+from tokenmill.executors.control.trust import CONFIRMED_VARIABLE
 from tokenmill.executors.frozen.snapshot import code_lines, read_frozen, snapshot_path
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
@@ -222,6 +223,9 @@ def controller_script(controller: Controller, executor: Submitter, after: Sequen
     command = python_command("-u", "-m", "tokenmill.cli", "drive", controller.run_url, python=site.python)
     lines = ["#!/bin/bash", *header, *setup_lines(site)]
     lines += code_lines(snapshot_path(controller.run_url, read_frozen(controller.run_url)))
+    # A job cannot ask, and the user has agreed to the run when the first controller was submitted. This is a
+    # variable and not an option, since the run's frozen code may lack the option.
+    lines.append(f"export {CONFIRMED_VARIABLE}={shlex.quote(os.path.realpath(controller.run_url))}")
     lines.append("exec " + shlex.join([*command, "--controller", controller.kind]))
     return "\n".join([*lines, ""])
 

@@ -10,6 +10,7 @@ import os
 import shlex
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from tokenmill.backends.slurm.commands.awaited_runs import poll_run, warn_of_unknown_jobs
 from tokenmill.backends.slurm.commands.client import submit
@@ -133,6 +134,8 @@ def queue_follower(
         command = python_command("-u", "-m", "tokenmill.cli", *arguments, python=site.python)
         lines = ["#!/bin/bash", *(header_line(*flag) for flag in flags.items()), *setup_lines(site)]
         _write_private(script_path, "\n".join([*lines, f"exec {shlex.join(command)}", ""]))
+        # The log lies outside the run folder, and SLURM would let the umask decide who can read it.
+        Path(locate_follower_file(run_dir, "log")).touch(mode=0o600)
         _record_follower(run_dir, follower)
         return submit(name, script_path, "of --after")
 

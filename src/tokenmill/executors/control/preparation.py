@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from tokenmill import storage
 from tokenmill.executors.waiting.episodes import forget_refusals
-from tokenmill.run_folder.changes import is_outdated, warn_of_changes
+from tokenmill.run_folder.changes import is_outdated
 from tokenmill.run_folder.files.paths import is_job, locate_job_folder, split_job_url
 from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
 from tokenmill.run_folder.holds import hold_for_jobs
@@ -63,15 +63,13 @@ def prepare_run(
         renew_publications(run_url, nodes)
     restore_released(nodes)
 
-    # 5. Forget the scheduler's earlier refusals, and record the listings of the remote inputs.
+    # 5. Forget the scheduler's earlier refusals, and record the listings of the inputs.
     if not is_successor:
         forget_refusals(run_url)
     folders = [node.folder for node in nodes.values()]
-    pin_inputs(run_url, folders, retry_failed=retry_failed, is_successor=is_successor)
+    pin_inputs(run_url, folders, recipe.contents, retry_failed=retry_failed, is_successor=is_successor)
 
     # 6. Clear the cancellations and quarantined shards that no longer apply.
-    verified = recipe.contents.verified if recipe.contents else ()
-    uncompared = recipe.contents.uncompared if recipe.contents else ()
     for name, node in nodes.items():
         if not is_successor:
             # A job that has reached its --stop-at-step stays cancelled, so that it needs no allocation.
@@ -79,7 +77,6 @@ def prepare_run(
             if not has_reached_stop_step:
                 storage.remove(node.folder.at("cancelled.json"))
             node.folder.reset_idle_launches()
-            warn_of_changes(node.folder, verified, uncompared)
         has_changed = name in changed or name in trainers_with_new_sampler
         if retry_failed or has_changed or is_outdated(node.folder):  # outdated: its inputs have changed
             node.folder.clear_quarantine()

@@ -24,6 +24,7 @@ from tokenmill.backends.slurm.commands.queue_access import SlurmQueue
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable
 from tokenmill.executors.control.driver_lock import abandoned_lock, mark_substitute, newest_claim
+from tokenmill.executors.control.trust import TRUST_OPTION
 from tokenmill.executors.waiting.submissions import QueuedJob, controllers_of, list_open_submissions
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
@@ -155,7 +156,7 @@ class DriverWatch:
         self._submitted_at.append(self._clock())
         self._postpone()
         command = python_command("-m", "tokenmill.cli", "drive", self._run_url)
-        command += ["--controller", "job", "--detach"]
+        command += ["--controller", "job", "--detach", TRUST_OPTION]  # this job runs the run's code already
         self._submitter = subprocess.Popen(command, stdin=subprocess.DEVNULL), driver
 
     def _claim(self, number: int, driver: Mapping[str, Any]) -> bool:
