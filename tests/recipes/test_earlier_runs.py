@@ -13,7 +13,7 @@ import tokenmill
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.data.removal_rules.record import read_removals
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.recipes.corpus.earlier import _refuse_forgotten_languages
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.graph import lay_out, write_run
@@ -220,7 +220,7 @@ def test_removal_in_a_later_run_finds_duplicates_of_documents_removed_from_an_ea
 
 
 @pytest.mark.not_quick
-def test_new_run_inherits_removals_of_the_earlier_run_and_warns_of_later_ones(folder, tmp_path, caplog):
+def test_new_run_inherits_removals_of_the_earlier_run_and_is_refused_after_later_ones(folder, tmp_path):
     def run(name, stories, *overrides):
         crawl = tmp_path / f"{name}.jsonl"
         if not crawl.exists():
@@ -242,17 +242,19 @@ def test_new_run_inherits_removals_of_the_earlier_run_and_warns_of_later_ones(fo
     assert folders_of(str(tmp_path / "new"))["read"].manifest()["counters"]["writer/dropped/removed"] == 2
     assert [each.origin for each in read_removals(str(tmp_path / "new"))] == [f"{tmp_path}/old"]
 
-    # A removal made in the old run afterwards is not inherited, but causes a warning.
+    # A removal made in the old run afterwards is not inherited. The new run is neither resumed nor published.
     remove("old", "--domain=z.test")
-    run("new", "", f"inputs.earlier={tmp_path}/old")
-    assert "after this run began" in caplog.text
+    publishing = [f"inputs.documents={tmp_path}/new", f"jobs.publish.config.folder={tmp_path}/public"]
+    with pytest.raises(InputChangedError, match="after this run began"):
+        run("new", "", f"inputs.earlier={tmp_path}/old")
+    with pytest.raises(InputChangedError, match="after this run began"):
+        recipes.load_recipe("publish", publishing)
     assert len(read_removals(str(tmp_path / "new"))) == 1
 
-    # The warning ends once the same removal has been made in the new run.
-    caplog.clear()
+    # That ends once the same removal has been made in the new run.
     remove("new", "--domain=z.test")
     run("new", "", f"inputs.earlier={tmp_path}/old")
-    assert "after this run began" not in caplog.text
+    recipes.load_recipe("publish", publishing)
 
 
 def test_dropping_a_language_that_the_earlier_run_kept_is_refused():

@@ -1,15 +1,15 @@
-"""Fail a run whose jobs have ended without an error, but whose result lacks most of what was asked for.
+"""Fail a run whose jobs have ended without an error, but whose result is not what was asked for.
 
 A task sees only its own shard, so such a loss shows only in the counters of a whole job. The API calls this
 module when the driver returns. The jobs stay complete, so a command that accepts the loss repeats no work
 unless it changes a job's config.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
-from tokenmill.errors import JobError
+from tokenmill.errors import InputError, JobError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.column_warnings import refuse_missing_columns
 from tokenmill.operations.language_warnings import refuse_lost_languages
@@ -26,7 +26,8 @@ def refuse_lost_results(recipe: Recipe, run_url: str, statuses: Sequence[JobStat
     So does a run without a saved command, such as a pilot, since it has no flags that could accept a loss.
 
     Raises:
-        InputError: language identification or a misspelled column has dropped most documents.
+        InputError: language identification or a misspelled column has dropped most documents, or the
+            user's blocklists had no URL to check.
         JobError: a job that needs all members of a sweep cannot run, because one has diverged.
     """
     command_url = storage.join(run_url, COMMAND_JSON)
@@ -52,4 +53,19 @@ def refuse_lost_results(recipe: Recipe, run_url: str, statuses: Sequence[JobStat
     report = {"run": {"recipe": recipe.name, "inputs": recipe.inputs}, "jobs": jobs}
     refuse_missing_columns(report)
     overrides = parse_overrides(storage.read_json(command_url)["overrides"])
-    refuse_lost_languages(report, [override.key for override in overrides])
+    typed_keys = [override.key for override in overrides]
+    refuse_lost_languages(report, typed_keys)
+    if any(key == "inputs.url_lists" or ".blocks.url." in key for key in typed_keys):
+        _refuse_unapplied_blocklists(counters_by_job)
+
+
+def _refuse_unapplied_blocklists(counters_by_job: Mapping[str, Mapping[str, float]]) -> None:
+    """Raise InputError if no document that reached the block ``url`` of a job has a URL."""
+    for job, counters in counters_by_job.items():
+        num_documents = counters.get("url/documents_in", 0)
+        if num_documents and counters.get("url/unjudged/no_url") == num_documents:
+            raise InputError(
+                "the blocklists were not applied, because no document has a URL",
+                where=f"job {job}",
+                fix=f"name the column with --set jobs.{job}.config.reader.url_key=NAME, or remove the lists",
+            )

@@ -256,11 +256,6 @@ def _build_vocabulary(
     )
 
 
-def describe_stated_names(found: Sequence[tuple[str, Vocabulary]]) -> tuple[str, ...]:
-    """Return no warnings."""
-    return ()
-
-
 def _check_stated_names(found: Sequence[tuple[str, Vocabulary]], job: str) -> None:
     """Raise ConfigError if the metadata of a job's token files names several tokenizers."""
     stated = {name: url for _, vocabulary in found for name, url in vocabulary.stated_names.items()}

@@ -135,6 +135,15 @@ def test_resume_asks_for_confirmation_in_a_terminal_before_restarting_training(a
     assert steps == ([] if code else list(range(1, STEPS + 1)))
 
 
+def test_resume_without_a_terminal_restarts_training_only_with_a_flag():
+    start("pretraining", "--stop-at-step 2")
+    with watching_steps() as steps:
+        assert "add --use-new-inputs" in tokenmill("resume run --seed 5", 1)
+        assert steps == []
+        tokenmill("resume run --seed 5 --use-new-inputs")
+    assert steps == list(range(1, STEPS + 1))
+
+
 def test_resume_names_added_data_as_the_reason_to_restart_training():
     start("sft", "--stop-at-step 2")
     shutil.copy("rows.jsonl", "more.jsonl")

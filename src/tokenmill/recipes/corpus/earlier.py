@@ -36,6 +36,7 @@ from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.recipes.run_documents import list_cleaning_steps, resolve_run_folder
+from tokenmill.run_folder.changes import is_unchanged
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -445,10 +446,10 @@ def _without_read_files(draft: RecipeDraft, source: str, runs: Sequence[_Earlier
 
     The input is replaced by a list of its new files. If that is not possible, it stays whole, with a warning.
     """
-    read_files = {file for run in runs for file in _list_read_files(run).items()}
+    versions_by_run = [_list_read_files(run) for run in runs]
     files_by_path = [_list_files(text) for text in paths_of(draft.inputs[source])]
     files = [file for files_of_path in files_by_path for file in files_of_path]
-    new_files = [file.url for file in files if (file.url, file.version) not in read_files]
+    new_files = [file.url for file in files if not _was_read(file, versions_by_run)]
     if len(new_files) == len(files):
         return draft
     if not new_files and all(files_by_path):
@@ -489,6 +490,13 @@ def _without_read_files(draft: RecipeDraft, source: str, runs: Sequence[_Earlier
         if url in new_urls
     ]
     return list_by_repository(draft.with_input(source, tuple(paths)))  # a new checkout stays one entry
+
+
+def _was_read(file: storage.FileInfo, versions_by_run: Sequence[Mapping[str, str]]) -> bool:
+    """Return whether an earlier run has read a file with its present content."""
+    return any(
+        file.url in versions and is_unchanged(file, versions[file.url]) for versions in versions_by_run
+    )
 
 
 def _keep_folders_in_names(texts: Sequence[str], urls: Sequence[str], new: Sequence[str]) -> dict[str, str]:
