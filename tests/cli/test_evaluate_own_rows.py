@@ -24,6 +24,7 @@ from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.own_files import list_pieces, sort_task_files
 from tokenmill.evaluation.tasks.suites import PromptingConfig
+from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.recipes.benchmarks import Benchmarking
 from tokenmill.recipes.benchmarks_config import BenchmarkedModel, BenchmarksConfig
 from tokenmill.tokens.files import load_tokenizer
@@ -269,6 +270,7 @@ def test_evaluation_started_by_an_earlier_release_is_not_recomputed(server, monk
     path = Path(before.run_dir, "run_record.json")
     path.write_text(json.dumps(json.loads(path.read_text()) | {"choices": None}))
     server.requests.clear()
+    next(Path(before.run_dir).glob("jobs/*/served_model.json")).unlink()
     assert evaluate(server, "mine.jsonl").rows == before.rows
     assert not server.requests
 
@@ -322,6 +324,8 @@ def test_base_model_is_judged_on_prompts_without_answers_when_chat_is_disabled(s
         (["chats.csv"], {"judge": "letter"}, "finds no reference value"),
         (["chats.csv"], {"judge": "python", "allow_code": True}, "no tests"),
         (["chats.csv"], {"device": "cpu"}, "--device"),
+        (["chats.csv"], {"shots": 2}, "cannot get few-shot examples"),
+        (["chats.csv"], {"completion_column": "Typo"}, "no row has the column Typo"),
         (["piqa"], {"judge": "number"}, "no task uses this option"),
         (["task.yaml"], {}, "has no rows"),
         (["task.yaml", "numbers.jsonl"], {}, "--judge MODULE.FUNCTION"),
@@ -352,17 +356,47 @@ def test_unrecognized_csv_columns_are_listed_and_can_be_mapped_with_column_flags
     assert [(row["value"], row["num_items"]) for row in rows] == [(1, 3), (1, 3)]
 
 
-def test_unused_choice_columns_and_missing_shots_cause_warnings_with_a_working_fix(tmp_path, monkeypatch):
+def test_files_of_the_same_name_are_separate_tasks_named_by_their_folders(server):
+    for folder, answer in (("a", "Seven"), ("b", "Eight")):
+        Path(folder).mkdir()
+        write_rows(f"{folder}/test.jsonl", [{"prompt": "How many?", "completion": answer, "topic": folder}])
+    rows = evaluate(server, "a/test.jsonl", "b/test.jsonl", output_items="items.jsonl").rows
+    scores = {row["benchmark"]: row["value"] for row in rows if row["metric"] == "exact_match"}
+    assert scores == {"a/test": 1, "b/test": 0}
+    items = map(json.loads, Path("items.jsonl").read_text().splitlines())
+    assert [(item["task"], item["topic"]) for item in items] == [("a/test", "a"), ("b/test", "b")]
+
+
+def test_text_file_with_possible_answers_is_not_scored_by_perplexity_unasked(tmp_path):
+    write_rows(tmp_path / "tickets.jsonl", [{"text": "Refund?", "label": "billing"}])
+    write_rows(tmp_path / "pages.jsonl", [{"text": "A page.", "url": "https://a.example", "token_count": 3}])
+
+    def find_texts(name, is_asked):
+        files = sort_task_files([str(tmp_path / name)])
+        files.separate_texts(ConversationsConfig(), is_asked=is_asked)
+        return files.texts
+
+    with pytest.raises(InputError, match=r"--completion-column label; .*--tasks perplexity,"):
+        find_texts("tickets.jsonl", is_asked=False)
+    assert find_texts("tickets.jsonl", is_asked=True)
+    assert find_texts("pages.jsonl", is_asked=False)
+
+
+def test_perplexity_fails_if_many_documents_are_unreadable(tmp_path):
+    (tmp_path / "pages.jsonl").write_text('{"text": "A page."}\n{"text": "A broken\n')
+    with pytest.raises(InputError, match="too many records"):
+        list(read_texts(list_pieces([str(tmp_path / "pages.jsonl")]), {}, ConversationsConfig(), 0, print))
+
+
+def test_choice_columns_that_the_model_would_not_see_are_refused_with_a_working_fix(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("quiz.csv").write_text("question,A,B,answer\nFrance?,Lima,Paris,B\nPeru?,Lima,Rome,A\n")
     Path("choices.train.csv").write_text("question,A,B,answer\nItaly?,Rome,Oslo,A\n")
     [piece] = list_pieces(["quiz.csv"])
     asks = {"*": PromptingConfig(num_shots=1)}
-    manager = TaskManager("", {}, asks, (), ())
-    list(manager.read(piece, 1))
-    shots, unused, fix = manager.warnings
-    assert "no few-shot examples" in shots
-    assert unused.endswith("column A, column B")
+    with pytest.raises(InputError, match="the columns A, B look like choices") as caught:
+        list(TaskManager("", {}, {}, (), ()).read(piece))
+    fix = caught.value.fix
 
     subprocess.run(["sh", "-c", fix.splitlines()[-1]], check=True)
     files = sort_task_files(["quiz.csv", "choices.yaml"])

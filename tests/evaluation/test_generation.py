@@ -284,10 +284,10 @@ def test_optional_generation_settings_appear_in_the_results_only_when_set(
     assert found[1]["tasks"]["t"]["num_truncated_answers"] == 1
 
 
-def test_evaluation_warns_about_unused_template_kwargs_and_choices_scored_in_reasoning(
+def test_choices_are_refused_within_reasoning_unless_template_kwargs_turn_it_off(
     trained_model: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    template = "{{ messages[0].content }}<think>"
+    template = "{{ messages[0].content }}{% if enable_thinking is not false %}<think>{% endif %}"
     files = {"tokenizer_config.json": json.dumps({"chat_template": template}).encode()}
     chat = Tokenizer(load_tokenizer(trained_model.tokenizer).data, files=files)
     monkeypatch.setattr("tokenmill.evaluation.backend.load_tokenizer", lambda _, **__: chat)
@@ -295,6 +295,8 @@ def test_evaluation_warns_about_unused_template_kwargs_and_choices_scored_in_rea
     task, logged = task_of(trained_model, tmp_path, row), list[str]()
     monkeypatch.setattr(task.log, "warning", lambda text, *values: logged.append(text % values))
     writing = GenerativeConfig(chat_template_kwargs={"enable_thinkng": False})
-    runner.run(EvaluateConfig(as_chat=True, writing=writing), task)
+    with pytest.raises(ConfigError, match="would be scored as the start of reasoning"):
+        runner.run(EvaluateConfig(as_chat=True, writing=writing), task)
     assert "does not read enable_thinkng" in logged[0]
-    assert "choices are scored as the start of reasoning" in logged[1]
+    writing = GenerativeConfig(chat_template_kwargs={"enable_thinking": False})
+    runner.run(EvaluateConfig(as_chat=True, writing=writing), task)

@@ -2,7 +2,6 @@
 
 import functools
 import json
-import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -209,21 +208,20 @@ def test_evaluation_needs_exactly_one_model_and_held_out_text_needs_a_checkpoint
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
-    ("defaults", "sampling", "named"),
+    ("defaults", "sampling", "sent"),
     [
-        ({"repetition_penalty": 1.1, "top_k": 20}, {}, ["repetition_penalty 1.1"]),
-        ({"repetition_penalty": 1.0, "top_k": 20, "top_p": 0.8}, {"temperature": 0.6}, ["top_k 20"]),
-        ({"top_k": 20, "temperature": 0.7}, {"temperature": 0.6, "top_k": 5}, []),
-        ({}, {"temperature": 0.6}, []),
+        ({"repetition_penalty": 1.1, "top_k": 20}, {}, (1, None)),
+        ({"top_k": 20}, {"temperature": 0.6}, (1, -1)),
+        ({"top_k": 20}, {"temperature": 0.6, "top_k": 5}, (1, 5)),
+        ({}, {"temperature": 0.6}, (None, None)),
     ],
 )
-def test_report_warns_about_server_sampling_defaults_that_change_the_answers(
-    trained_model, server, tmp_path, defaults, sampling, named
+def test_requests_turn_off_the_sampling_defaults_that_a_server_lists(
+    trained_model, server, tmp_path, defaults, sampling, sent
 ):
     server.sampling_defaults = defaults
     config = asked_of(server)
     config = replace(config, writing=replace(config.writing, sampling=SamplingConfig(**sampling)))
-    task = remote_task(trained_model, tmp_path, questions(tmp_path))
-    run(config, task)
-    notes = [each for each in task.report.figures if each["title"].startswith("Warnings of the endpoint")]
-    assert [re.search("its own (.*), so scores", each["rows"][0][0])[1] for each in notes] == named
+    run(config, remote_task(trained_model, tmp_path, questions(tmp_path)))
+    generations = [body for body in server.received if "echo" not in body]
+    assert {(body.get("repetition_penalty"), body.get("top_k")) for body in generations} == {sent}

@@ -170,7 +170,16 @@ def test_persistent_overload_raises_but_a_repeated_error_reply_counts_as_a_refus
     assert not is_generated(server.config)
 
 
-@pytest.mark.parametrize(("name", "rejection"), REJECTIONS)
+@pytest.mark.parametrize(("name", "value"), [("temperature", 0.5), ("top_k", 1), ("response_format", 1)])
+def test_rejected_field_that_changes_the_answers_is_an_error(server, name, value):
+    play(server, dict(REJECTIONS)[name])
+    with Endpoint(server.config) as endpoint, pytest.raises(ConfigError, match=f"{name}: null"):
+        endpoint.ask("p", {name: value}, needs_format=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "rejection"), [row for row in REJECTIONS if row[0] not in ("min_p", "top_k")]
+)
 def test_request_field_rejected_by_the_api_is_renamed_or_dropped_and_remembered(
     server, caplog, name, rejection
 ):
@@ -235,7 +244,7 @@ def test_hosted_reasoning_model_is_evaluated_and_results_record_the_adapted_fiel
     no_room = error("Could not finish the message because max_tokens or model output limit was reached.")
     play(server, NO_MAX_TOKENS, NO_TEMPERATURE, no_room, error("max_tokens is too large"), reply("seven"))
     extra = {"reasoning_effort": "low", "seed": None}
-    options = {"run_dir": tmp_path / "run", "executor": "local", "quiet": True, "temperature": 0.5}
+    options = {"run_dir": tmp_path / "run", "executor": "local", "quiet": True, "temperature": 1}
     done = tokenmill.evaluate("m", endpoint=server.url, tasks=rows, extra_body=extra, **options)
     assert done.rows[0]["value"] == 1
     assert "temperature is left out" in " ".join(done.warnings)

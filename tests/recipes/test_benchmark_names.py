@@ -228,13 +228,9 @@ def test_shipped_recipes_accept_benchmark_suite_names_as_inputs(hub: Any) -> Non
     assert len(recipe.inputs["evaluation_sets"]) == 9
 
 
-def test_suite_tasks_that_need_the_lm_harness_are_skipped_with_a_warning(
-    hub: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    publish_suite(hub, "instruct")
-    [job] = evaluation("instruct").jobs
-    assert job.config["as_chat"]
-    assert "are skipped: ifeval" in caplog.text
+def test_suite_with_tasks_that_need_the_lm_harness_is_refused(hub: Any) -> None:
+    with pytest.raises(ConfigError, match=r"(?s)ifeval.*--suite instruct.*config.suite=instruct"):
+        evaluation("instruct")
     with pytest.raises(InputError, match="long-context has no files that tokenmill can download"):
         evaluation("long-context")
 

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 from tools.compare.prompts.models import write_base
 
 import tokenmill
@@ -126,6 +127,17 @@ def test_run_folder_input_is_refused_without_exactly_one_finished_result(name, r
     write_run(recipe, str(tmp_path), lay_out(recipe, str(tmp_path)))
     with pytest.raises(InputError, match=message):
         load(f"{reader}={tmp_path}")
+
+
+def test_evaluate_refuses_the_earlier_model_of_a_run_whose_later_training_is_incomplete(tmp_path):
+    tokenmill.run("tiny.yaml", tmp_path / "two", ["tokens=data"], executor="local", quiet=True)
+    values = yaml.safe_load(TRAINING)
+    values["jobs"]["again"] = {**values["jobs"]["learn"], "after": ["learn"]}
+    (tmp_path / "two.yaml").write_text(yaml.safe_dump(values))
+    recipe = load(f"{tmp_path}/two.yaml tokens=data")
+    write_run(recipe, f"{tmp_path}/two", lay_out(recipe, f"{tmp_path}/two"))
+    with pytest.raises(InputError, match=r"(?s)later training job again.*two:learn\.checkpoint"):
+        tokenmill.evaluate(tmp_path / "two", tasks="a.jsonl", executor="local", quiet=True)
 
 
 def test_export_refuses_run_folder_that_has_no_model():

@@ -88,6 +88,8 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tokenizer: Any
     device: str
     plain: bool
+    keep_old_inputs: bool
+    use_new_inputs: bool
     details: bool
     run_dir: PathLike
     allow_modules: str | Sequence[str]

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.api.driving import KeepOption, NewInputsOption
 from tokenmill.api.options import (
     ControllerOption,
     DetachOption,
@@ -127,7 +128,7 @@ class BenchmarkOptions:
         str,
         _option(
             "--isolation",
-            "Choose how the sandbox isolates programs. With `confined`, the evaluation fails on a node "
+            "Choose how the sandbox isolates programs. By default, the evaluation fails on a node "
             "that cannot confine them.",
             "NAME",
         ),
@@ -264,6 +265,8 @@ class EvaluationRunOptions:
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Fetch benchmarks but no weights, show the plan and stop.")
     ] = False
+    keep_old_inputs: KeepOption = False
+    use_new_inputs: NewInputsOption = False
     details: DetailsOption = False
     detach: DetachOption = False
     controller: ControllerOption = "process"

@@ -97,7 +97,12 @@ def score_models(
     loaded = load_evaluation(values, overrides, run_dir)
     # Run the recipe, then show the scores and write the files that were asked for.
     mode = RunMode(
-        dry_run=options.dry_run, detach=options.detach, controller=options.controller, details=options.details
+        dry_run=options.dry_run,
+        detach=options.detach,
+        controller=options.controller,
+        keep_old_inputs=options.keep_old_inputs,
+        use_new_inputs=options.use_new_inputs,
+        details=options.details,
     )
     run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(run, mode, placement, telling, output)
@@ -126,6 +131,7 @@ def _resolve_models(
         checkpoints = expand_all(place)
         if checkpoints == [place]:
             models[name] = resolve_model(place, is_dry_run=is_dry_run)
+            models[name].refuse_earlier_stage()
             print_origin(models[name].origin, output, label=f"weights of {name}")
             continue
         for checkpoint in checkpoints:

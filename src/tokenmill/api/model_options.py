@@ -247,7 +247,9 @@ class ModelLoadOptions:
         report_activity("loading the model")
         # This must come first, because a model on the Hub is checked before it is downloaded.
         allow_imports(self.allow_modules or ())
-        return resolve_model(place, self.tokenizer)
+        source = resolve_model(place, self.tokenizer)
+        source.refuse_earlier_stage()
+        return source
 
     def _engine_config(self) -> EngineConfig:
         from tokenmill.inference.engine import resolve_engine

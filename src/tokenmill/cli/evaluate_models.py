@@ -89,8 +89,12 @@ def evaluate_models(
             got=scores_path,
         )
     if options.endpoint and any("engine" in override.path for override in parse_overrides(options.overrides)):
-        print_warning("warning: with --endpoint, engine options such as --dtype have no effect")
+        raise ConfigError(
+            "engine options such as --dtype have no effect with --endpoint, since the server runs the model",
+            fix="remove these options, and pass them to the server",
+        )
     options = _apply_resources(options, resources)
+    resources.check_site(placement, has_gpus=options.device.startswith("cuda"))
     num_shards = benchmarks.shards or MAX_SHARDS
     if resources.gpus and resources.gpus > num_shards:
         print_warning(

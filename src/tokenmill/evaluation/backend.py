@@ -27,6 +27,7 @@ from tokenmill.evaluation.scoring import HeldoutText, score_items, score_texts
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
+from tokenmill.inference.endpoint.served_model import watch_served_model
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine, threads
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
@@ -35,7 +36,7 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.defaults import PromptDefaults
-from tokenmill.tokens.chat.messages import Chat, Message
+from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
@@ -118,11 +119,13 @@ class ModelBackend:
         texts = [question for question in questions if isinstance(question, HeldoutText)]
         if self.endpoint is not None:
             yield from score_remotely(self.endpoint, items)
-            yield from score_problems(problems, _generate_remotely(self.endpoint, self.writing), self.writing)
+            if problems:
+                generate = _generate_remotely(self.endpoint, self.writing)
+                yield from score_problems(problems, generate, self.writing)
             return
         assert self.engine is not None
         assert self.tokenizer is not None
-        yield from score_items(self.engine, self.tokenizer, items, as_chat=self.as_chat)
+        yield from score_items(self.engine, self.choice_tokenizer, items, as_chat=self.as_chat)
         yield from score_texts(self.engine, self.tokenizer, texts)
         if problems:
             yield from score_problems(
@@ -142,6 +145,14 @@ class ModelBackend:
             return len(question.query) + sum(map(len, question.choices))
         num_tokens = self.writing.num_samples * (self.writing.max_new_tokens or question.max_new_tokens)
         return len(question.query) + BYTES_PER_TOKEN * num_tokens
+
+    @property
+    def choice_tokenizer(self) -> Tokenizer:
+        """The tokenizer for multiple-choice items, whose chats get the job's template options too."""
+        assert self.tokenizer is not None
+        defaults = self.tokenizer.prompt_defaults
+        options = {**defaults.options, **template_options(self.writing.chat_template_kwargs)}
+        return self.tokenizer.with_prompt_defaults(replace(defaults, options=options))
 
     @property
     def tokenizer_info(self) -> dict[str, Any]:
@@ -234,7 +245,7 @@ def open_backend(
     """
     _check_model_source(task, endpoint)
     if endpoint is not None:
-        with Endpoint(endpoint) as client:
+        with Endpoint(endpoint) as client, watch_served_model(client, task):
             model = {
                 "name": endpoint.model,
                 "endpoint": endpoint.base_url,

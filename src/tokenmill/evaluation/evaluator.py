@@ -23,11 +23,10 @@ from tokenmill.evaluation.journal import Journal
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.questions import (
     check_questions,
+    check_template,
     find_own_tasks,
     make_task_manager,
     read_questions,
-    warn_of_server_defaults,
-    warn_of_template,
 )
 from tokenmill.evaluation.shard_header import make_header, make_journal_key
 from tokenmill.inference.engine import task_engine
@@ -56,8 +55,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     with open_backend(task, config.engine, generation, config.endpoint, as_chat=config.as_chat) as opened:
         backend = dataclasses.replace(opened, own_tasks=find_own_tasks(questions, benchmarks))
         header = make_header(config, backend, benchmarks)
-        warn_of_template(backend, questions, task)
-        warn_of_server_defaults(backend, questions, task)
+        check_template(backend, questions, task)
         records = evaluate_resumably(questions, backend, task, make_journal_key(header))
     if task.rank == 0:
         update_counters(records, task)

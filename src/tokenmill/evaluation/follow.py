@@ -183,7 +183,7 @@ def _evaluate(config: EvaluateConfig, task: Task, results: StepResults, folder: 
     except (TokenmillError, OSError):
         if storage.exists(storage.join(folder, tensor_files.INDEX_NAME)):
             raise
-        task.log.warning("the checkpoint of step %d was removed before it was evaluated", step)
+        task.warn(f"the checkpoint of step {step} was removed before it was evaluated")
         task.counters.add("missed_steps")
         return
     results.keep(step, header, records)

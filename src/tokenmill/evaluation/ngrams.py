@@ -114,7 +114,7 @@ def run(config: NgramConfig, task: Task) -> None:
     title = "Held-out loss compared with n-gram models"
     task.report.table(title, columns=["model", "nats per token"], rows=rows)
     if warning := _find_warning(losses):
-        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
+        task.warn(warning)
     with task.output("baseline/baseline.json") as file:
         values = {
             "nats_per_token": losses,

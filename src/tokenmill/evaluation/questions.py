@@ -20,9 +20,10 @@ from tokenmill.evaluation.tasks.continuations import TASK as CONTINUATION_TASK
 from tokenmill.evaluation.tasks.continuations import build_continuations
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core_items import check_core_model
+from tokenmill.evaluation.tasks.file_names import list_input_files
 from tokenmill.evaluation.tasks.items import REWARD, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.evaluation.tasks.texts import read_texts
+from tokenmill.evaluation.tasks.texts import name_text_tasks, read_texts
 from tokenmill.inference.trained_prompt import warn_of_missing_tools
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.messages import Chat
@@ -43,9 +44,7 @@ def read_questions(config: EvaluateConfig, task: Task, manager: TaskManager) -> 
         *_select_shard(task, "passages", _build_continuations(config, task, manager.warnings)),
         *_read_texts(config, task, manager.warnings),
     ]
-    for warning in manager.warnings:
-        task.log.warning("%s", warning)
-        task.report.note(f"Warnings of the rows of {task.job.name}", warning, kind="warning")
+    task.warn(*manager.warnings)
     return questions
 
 
@@ -61,7 +60,7 @@ def find_own_tasks(questions: Sequence[Question], manager: TaskManager) -> froze
 
 def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
     """Create the ``TaskManager`` that turns the rows of a job's input files into questions."""
-    return TaskManager(
+    manager = TaskManager(
         config.suite,
         config.formats,
         config.asks,
@@ -69,6 +68,8 @@ def make_task_manager(config: EvaluateConfig, task: Task) -> TaskManager:
         task.inputs("shots"),
         config.conversations,
     )
+    manager.name_tasks(list_input_files(task, "items"))
+    return manager
 
 
 def read_items(config: EvaluateConfig, task: Task, asker: TaskManager) -> Iterator[Question]:
@@ -87,7 +88,8 @@ def _read_texts(config: EvaluateConfig, task: Task, warnings: list[str]) -> Iter
         return
     tokenizer = load_tokenizer(task.inputs("tokenizer"))
     options = config.conversations or ConversationsConfig()
-    texts = read_texts(pieces, options, config.max_items, warnings.append)
+    names = name_text_tasks(list_input_files(task, "texts"))
+    texts = read_texts(pieces, names, options, config.max_items, warnings.append)
     for name, text_id, text in _select_shard(task, "texts", texts):
         if ids := tokenizer.encode(text):
             yield HeldoutText(task=name, id=text_id, ids=tuple(ids))
@@ -215,18 +217,20 @@ def _check_judges(judges: set[str], config: EvaluateConfig) -> None:
             sandbox.find_isolation()
 
 
-def warn_of_template(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
-    """Warn about problems with the model's chat template.
+def check_template(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
+    """Check the model's chat template, and warn of options that it lacks and of missing tools.
 
-    The warnings cover template options that the template ignores, tools that are missing from the prompts,
-    and multiple-choice answers that would be scored as the start of the model's reasoning.
+    An option that the template lacks is no error, since it may be meant for another model of the evaluation.
+
+    Raises:
+        ConfigError: multiple-choice answers would be scored as the start of the model's reasoning.
     """
     tokenizer = backend.tokenizer
     if tokenizer is None:
         return
     for name in backend.writing.chat_template_kwargs or ():
         if name not in tokenizer.special.chat_template:
-            task.log.warning("writing.chat_template_kwargs: the model's chat template does not read %s", name)
+            task.warn(f"writing.chat_template_kwargs: the model's chat template does not read {name}")
     if backend.engine is not None:
         chats = [question.chat for question in questions if isinstance(question, Problem) and question.chat]
         if backend.writing.as_chat and len(chats) < len(questions):
@@ -234,23 +238,11 @@ def warn_of_template(backend: ModelBackend, questions: Sequence[Question], task:
         warn_of_missing_tools(task, backend.engine.state, chats)
     scores_choices_as_chat = backend.as_chat and any(isinstance(question, Item) for question in questions)
     if scores_choices_as_chat and opened_reasoning(
-        tokenizer.decode(question_ids(tokenizer, "?", as_chat=True))
+        tokenizer.decode(question_ids(backend.choice_tokenizer, "?", as_chat=True))
     ):
-        task.log.warning(
-            "the chat template opens a reasoning block, so choices are scored as the start of reasoning. Set "
-            "asks={'*': {formulation: generative}}, or replace as_chat with writing.as_chat"
+        raise ConfigError(
+            "the chat template opens a reasoning block, so choices would be scored as the start of reasoning",
+            where="as_chat",
+            fix="score the choices without the template: --no-chat, or in a job's config writing.as_chat in "
+            "place of as_chat; or turn the reasoning off: --chat-template-kwargs '{enable_thinking: false}'",
         )
-
-
-def warn_of_server_defaults(backend: ModelBackend, questions: Sequence[Question], task: Task) -> None:
-    """Warn if an endpoint generates with sampling options that the evaluation has not asked for."""
-    if backend.endpoint is None or not any(isinstance(question, Problem) for question in questions):
-        return
-    if defaults := backend.endpoint.find_applied_defaults(backend.writing.sampling):
-        listed = ", ".join(f"{key} {value}" for key, value in defaults.items())
-        warning = (
-            f"the endpoint generates with its own {listed}, so scores may differ from those of the model "
-            "itself; start tokenmill serve with --no-generation-config"
-        )
-        task.log.warning("%s", warning)
-        task.report.note(f"Warnings of the endpoint of {task.job.name}", warning, kind="warning")

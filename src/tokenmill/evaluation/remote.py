@@ -97,6 +97,7 @@ def remote_generator(endpoint: Endpoint, config: GenerativeConfig) -> GenerateFn
     strings, which are applied to its replies here instead.
     """
     is_chat = endpoint.config.api == "chat"
+    endpoint = endpoint.without_sampling_defaults(config.sampling)
 
     def generate(problems: Sequence[Problem]) -> Iterator[tuple[int, ModelResponse]]:
         limits = [reply_limits(problem, config.max_new_tokens, is_chat=is_chat) for problem in problems]

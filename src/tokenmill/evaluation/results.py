@@ -297,8 +297,8 @@ def report(results: Mapping[str, Any], task: Task, name: str = "") -> None:
             group_rows.append([group, names_or_count, show(entry["score"])])
     if group_rows:
         task.report.table("Groups" + title, columns=["group", "members", "score"], rows=group_rows)
-    if warnings := diagnosis.warnings_of(results):
-        task.report.note("Warnings" + title, *warnings, kind="warning")
+    warnings = diagnosis.warnings_of(results)
+    task.report.warn("Warnings" + title, *warnings)
     for text in warnings:
         task.log.warning("%s", f"{name}, {text}" if name else text)
 

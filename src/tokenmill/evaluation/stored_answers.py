@@ -22,6 +22,7 @@ from tokenmill.evaluation.grading.replies import ModelResponse, cut_reply, reply
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION
 from tokenmill.evaluation.tasks.conversations import match_columns
+from tokenmill.evaluation.tasks.file_names import list_input_files
 from tokenmill.evaluation.tasks.formulations import LETTERS
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
@@ -67,6 +68,7 @@ def run(config: StoredAnswersConfig, task: Task) -> None:
         config.conversations,
         has_model=False,
     )
+    manager.name_tasks(list_input_files(task, "items"))
     items_with_answers: list[tuple[Item | Problem, list[str]]] = []
     for piece in task.inputs("items"):
         items_with_answers += read_stored_answers(manager, piece, [config.column], config.max_items)
@@ -85,8 +87,7 @@ def run(config: StoredAnswersConfig, task: Task) -> None:
         if task.stop_requested():
             raise TaskStopped
         records.append(_score(item, answers, manager, options_by_sample_count[len(answers)]))
-    for warning in manager.warnings:
-        task.log.warning("%s", warning)
+    task.warn(*manager.warnings)
     task.counters.add("problems", len(records))
     with task.output(f"details/{task.shard_name}.jsonl") as file:
         for record in [_make_header(config, manager), *records]:

@@ -141,6 +141,8 @@ class EndpointConfig:
     They replace tokenmill's own fields, and null drops a field. If the server rejects one of them, the job
     fails.
     """
+    revision: int = added(0)
+    """Counts how often the job was started again for another model under the same name. tokenmill sets it."""
 
     def __post_init__(self) -> None:
         extra = dict(self.extra_body or {})

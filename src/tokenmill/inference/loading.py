@@ -41,7 +41,7 @@ from tokenmill.kernels.cpu.panel_products import has_panel_kernels
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
-from tokenmill.models.layers.named import changed_code_warning
+from tokenmill.models.layers.named import check_layer_code
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.stored import read_stated_dtype
 from tokenmill.models.transformer import Transformer
@@ -245,9 +245,7 @@ def checkpoint_engine(
     model_config = TransformerConfig(**checkpoint.state.model)
     world = world or lone_world(config)
     check_memory(model_config, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
-    warning = changed_code_warning(checkpoint.state, where)
-    if warning and world.everyone.rank == 0:
-        logging.getLogger("tokenmill.inference").warning("warning: %s", warning)
+    check_layer_code(checkpoint.state, where)
     tensors = checkpoint_tensors(checkpoint)
     load = functools.partial(load_part, model_config, tensors, world, DTYPES[config.dtype], config.weights)
     model = (

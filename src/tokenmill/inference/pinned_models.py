@@ -7,10 +7,12 @@ the digest.
 """
 
 import contextlib
+import hashlib
 from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inputs.adapter_names import find_base
 from tokenmill.inputs.model_digests import stamp_model
@@ -63,6 +65,25 @@ def pin_model(place: str, url: str) -> PinnedModel:
     location = split_options(place)[0]
     source = ResolvedModel(place=location, url=url, typed_options=place.removeprefix(location))
     return PinnedModel(source=source, exact_name=source.exact_name, digest=_compute_digest(source))
+
+
+def fingerprint_model(model: LoadedModel, *server_options: object) -> str:
+    """Return a digest of everything that decides a served model's answers, for ``/v1/models``.
+
+    It is the same after a restart with the same files and options. It is empty for a model without files.
+    """
+    weights = _compute_digest(ResolvedModel(place=model.url, url=model.url)) if model.url else ""
+    if not weights:
+        return ""
+    tokenizer = model.tokenizer
+    engine = model.engine.config
+    parts = (
+        weights,
+        (tokenizer.sha256, tokenizer.special.chat_template, tokenizer.prompt_defaults),
+        (engine.dtype, engine.weights, engine.cache_dtype, engine.seq_len),
+        server_options,
+    )
+    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:16]
 
 
 def _compute_digest(model: ResolvedModel) -> str:

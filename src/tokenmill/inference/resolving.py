@@ -50,7 +50,7 @@ from tokenmill.run_folder.originals import (
     find_run_with_tokenizer,
     has_tokenizer,
 )
-from tokenmill.run_folder.reading import refuse_swept, select_folders
+from tokenmill.run_folder.reading import folders_of, refuse_swept, select_folders
 from tokenmill.storage.names import RUN_JSON
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
@@ -159,6 +159,27 @@ class ResolvedModel:
         if base:
             return replace(origin, description=f"{origin.description}, an adapter of {base}")
         return origin
+
+    def refuse_earlier_stage(self) -> None:
+        """Raise ``InputError`` if a run was named, and these weights are not those of its last training job.
+
+        That job may be incomplete, or may have written only an adapter.
+        """
+        if self.run != self.place or not self.result or not self.origin.caveat:
+            return
+        folders = folders_of(storage.absolute(self.run))
+        names = list(folders)
+        for name in names[names.index(self.job) + 1 :]:
+            manifest = folders[name].manifest()
+            has_adapter = any(
+                output["name"].startswith("adapter/") for output in (manifest or {}).get("outputs", ())
+            )
+            if has_adapter or (manifest is None and folders[name].job.kind.is_training):
+                raise InputError(
+                    f"the run's later training job {name} has no model, since {self.origin.caveat}",
+                    where=self.place,
+                    fix=f"{self.origin.fix}. The model of the job {self.job} is {shlex.quote(self.result)}",
+                )
 
     def load_tokenizer(self, *, is_lazy: bool = False) -> Tokenizer:
         """Load the tokenizer that the user gave, or else the model's own tokenizer.

@@ -141,5 +141,4 @@ def describe_unused(
 def warn_of_missing_tools(task: Task, state: State | None, chats: Iterable[Chat]) -> None:
     """Warn if a chat has no tools, although every chat that the model was trained on had tools."""
     if read_job_defaults(state).expects_tools and task.rank == 0 and not all(chat.tools for chat in chats):
-        task.log.warning("%s", TOOLS_WARNING)
-        task.report.note(f"Warnings of {task.job.name} about its tools", TOOLS_WARNING, kind="warning")
+        task.warn(TOOLS_WARNING)

@@ -124,8 +124,19 @@ def _with_suite(
     suites = _select_suites(names)
     for name in suites:
         if SUITES[name].harness and not (is_evaluation and options.suite == name):
-            left_out = ", ".join(SUITES[name].harness)
-            _log.warning("%s: the lm-evaluation-harness tasks in %s are skipped: %s", place, name, left_out)
+            fix = f"name only its built-in benchmarks: {' '.join(SUITES[name].asks)}"
+            if is_evaluation:
+                key = f"jobs.{reader}.config.{'evaluation.' if is_nested else ''}suite"
+                fix = (
+                    f"to run them all: tokenmill evaluate MODEL --suite {name}; to run only the built-in "
+                    f"benchmarks: --set {key}={name}"
+                )
+            raise ConfigError(
+                f"the suite {name} has tasks of lm-evaluation-harness, which this job cannot read",
+                where=str(place),
+                got=", ".join(SUITES[name].harness),
+                fix=fix,
+            )
     if not is_evaluation:
         return job, None
 

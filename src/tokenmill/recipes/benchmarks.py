@@ -401,6 +401,8 @@ class Benchmarking:
             conversations["tool_calls"] = True
         if self._columns:
             conversations["columns"] = self._columns
+        if self._files.fallback_columns:
+            conversations["fallback_columns"] = self._files.fallback_columns
         reader = self._reader_options()
         if reader:
             conversations["reader"] = reader
@@ -778,6 +780,7 @@ class Benchmarking:
         manager = TaskManager(
             values.suite, values.formats, values.asks, definitions, shots, values.conversations
         )
+        manager.name_tasks(items)
         return tokens_needed(manager, items, tokenizer, values.max_items)
 
     def _where(self, key: str) -> str:

@@ -105,7 +105,7 @@ class BenchmarksConfig:
     allow_code: bool = False
     """Run generated programs, in the sandbox."""
     isolation: IsolationChoice = added("best")  # noqa: RUF009 - a string
-    """The sandbox's isolation. ``confined`` fails on nodes where files or the network stay accessible."""
+    """The sandbox's isolation. The default fails on nodes where files or the network stay accessible."""
     lengths: tuple[int, ...] = ()
     """Context lengths of RULER in tokens; empty: the suite's."""
     context: int = 0

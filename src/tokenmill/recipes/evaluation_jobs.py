@@ -164,6 +164,8 @@ def _with_task_files(draft: RecipeDraft, job: str, models: list[_GivenModel]) ->
         trained_columns = {name: model_defaults.columns for name, model_defaults in defaults.items()}
         if columns := all_files.choose_columns(reading_config, trained_columns):
             config["conversations"] = {**read_mapping(config, "conversations"), "columns": columns}
+        if all_files.fallback_columns:
+            config["conversations"]["fallback_columns"] = all_files.fallback_columns
 
         def spell_option(key: str, value: object) -> str:
             return f"--set jobs.{job}.config.{_OPTION_KEYS.get(key, f'conversations.{key}')}={value}"

@@ -209,7 +209,8 @@ def test_batch_job_starts_its_own_server_and_reports_when_the_server_dies(task_o
     )
 
     def config(mode: str) -> BatchConfig:
-        server = ServerConfig(command=f"'{sys.executable}' '{PROGRAM}' {{port}} {mode}", start_seconds=30)
+        command = f"'{sys.executable}' '{PROGRAM}' {{port}} {mode}"
+        server = ServerConfig(command=command, start_seconds=30, allow_no_key=True)
         return config_of(endpoint=endpoint, server=server, system="Be brief.")
 
     task = task_of(ROWS, own=False)
@@ -226,8 +227,8 @@ def test_batch_job_starts_its_own_server_and_reports_when_the_server_dies(task_o
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize(("mode", "name"), [("keyed {key_file}", ""), ("keyed {key_file}", "OWN"), ("", "")])
-def test_server_started_by_a_batch_job_gets_an_api_key_or_a_warning_is_logged(
-    task_of, tmp_path, monkeypatch, caplog, mode, name
+def test_server_started_by_a_batch_job_gets_an_api_key_or_is_refused(
+    task_of, tmp_path, monkeypatch, mode, name
 ):
     monkeypatch.setenv("OWN", "the-users-key")
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -236,9 +237,12 @@ def test_server_started_by_a_batch_job_gets_an_api_key_or_a_warning_is_logged(
     )
     server = ServerConfig(command=f"'{sys.executable}' '{PROGRAM}' {{port}} {mode}", start_seconds=30)
     task = task_of(ROWS, own=False)
-    batch.run(config_of(endpoint=endpoint, server=server), task)
-    assert written(task)["r3"].metadata["answer"] == "to the cat 3 and the dog"
-    assert ("without an API key" in caplog.text) == (not mode)
+    if mode:
+        batch.run(config_of(endpoint=endpoint, server=server), task)
+        assert written(task)["r3"].metadata["answer"] == "to the cat 3 and the dog"
+    else:
+        with pytest.raises(ConfigError, match="asks for no API key"):
+            batch.run(config_of(endpoint=endpoint, server=server), task)
     assert not list(tmp_path.glob("tokenmill-key-*"))
 
 

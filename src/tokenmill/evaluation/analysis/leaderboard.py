@@ -50,7 +50,9 @@ Scores = Mapping[str, Estimate]
 """The scores of one model, by benchmark."""
 
 # The path of a table that was passed in Python and stored in the run folder. The group is its name.
-_STORED_TABLE = re.compile(rf"(?:\w+://|/)[^,]*?/{OBJECTS}/[\w-]+-[0-9a-f]{{20}}/([^/,]+?)\.jsonl")
+_STORED_TABLE = re.compile(
+    rf"(?:\w+://|/)[^,]*?/{OBJECTS}/[\w-]+-[0-9a-f]{{20}}/([^/,]+?)\.(?:jsonl|parquet)"
+)
 _SCRIPT = Html("""<script>
 for (const button of document.querySelectorAll("th button")) button.onclick = () => {
   const head = button.parentElement, table = head.closest("table"), place = head.cellIndex
@@ -197,8 +199,7 @@ def _report_scores(
     tables = [] if config.brief else confusions.list_short_tables(results, _REPORT_WIDTH)
     for title, (columns, cells) in tables:
         report.table(title, columns=columns, rows=cells)
-    if warnings := scorecard.warnings_of(results, config.fixes):
-        report.note("Warnings of benchmarks", *warnings, kind="warning")
+    report.warn("Warnings of benchmarks", *scorecard.warnings_of(results, config.fixes))
 
 
 def _read_records(config: LeaderboardConfig, task: Task) -> Iterator[tuple[str, list[Record]]]:

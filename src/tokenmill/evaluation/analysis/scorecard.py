@@ -53,7 +53,6 @@ _OPTIONS = {
         f"benchmarks.chat_template_kwargs={_NO_THINKING}",
         f"--chat-template-kwargs '{_NO_THINKING}'",
     ),
-    "sandbox.isolation=": ("benchmarks.isolation=", "--isolation "),
     "engine.seq_len": ("benchmarks.context", "--context"),
     "as_chat=true": ("benchmarks.chat=true", "--chat"),
     "as_chat=false": ("benchmarks.chat=false", "--no-chat"),

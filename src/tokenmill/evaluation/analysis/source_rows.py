@@ -83,7 +83,9 @@ def _open_manager(job: JobFolder, config: EvaluateConfig, options: Conversations
         [_resize(piece) for piece in job.list_planned_pieces(name)] if job.planned_files(name) else []
         for name in ("tasks", "shots")
     )
-    return TaskManager(config.suite, config.formats, config.asks, definitions, shots, options)
+    manager = TaskManager(config.suite, config.formats, config.asks, definitions, shots, options)
+    manager.name_tasks(job.list_planned_pieces("items"))
+    return manager
 
 
 def _resize(planned: Piece) -> Piece:

@@ -24,6 +24,7 @@ from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt
 from tokenmill.inference.endpoint.faults import MAX_JUDGE_REFUSED_SHARE, check_refused_share
 from tokenmill.inference.endpoint.fields import identify_endpoint, report_adaptations
+from tokenmill.inference.endpoint.served_model import watch_served_model
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -106,7 +107,11 @@ def run(config: VotingConfig, task: Task) -> None:
         InputError: no two models have answered the same problem, or the judge gives no verdicts.
     """
     pairs = list(_answer_pairs(_answers(config, task), config.num_problems))
-    with Journal(task, _make_journal_key(config)) as journal, Endpoint(config.endpoint) as judge:
+    with (
+        Journal(task, _make_journal_key(config)) as journal,
+        Endpoint(config.endpoint) as judge,
+        watch_served_model(judge, task),
+    ):
         record_by_key = {record["key"]: record for record in journal.read()}
         task.counters.add("kept_judgements", len(record_by_key))
         unjudged_pairs = [answer_pair for answer_pair in pairs if answer_pair.key not in record_by_key]
@@ -120,12 +125,10 @@ def run(config: VotingConfig, task: Task) -> None:
                 journal.add(record)
     report_adaptations(judge.adapted_fields, task)
     if refused:
-        warning = (
+        task.warn(
             f"the judge refused {len(refused)} of {len(pairs)} pairs; "
             f"the first refusal: {refused[0]['refusal']}"
         )
-        task.log.warning("%s", warning)
-        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
     _write([record_by_key[answer_pair.key] for answer_pair in pairs], task)
 
 

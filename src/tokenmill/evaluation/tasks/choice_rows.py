@@ -17,7 +17,7 @@ from typing import Any
 
 from tokenmill.data.rows import read_strictly
 from tokenmill.errors import FormatError, InputError
-from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.formulations import LETTERS
 from tokenmill.evaluation.tasks.questions import Benchmark, GenerativeQuestion, Listing, Question, Row, spaced
 from tokenmill.run_folder.jobs.job import Piece
@@ -69,7 +69,7 @@ def holds_choice_rows(piece: Piece, config: ConversationsConfig) -> bool:
 
 
 def build_choice_benchmark(
-    piece: Piece, config: ConversationsConfig
+    piece: Piece, config: ConversationsConfig, task: str
 ) -> Benchmark[Question | GenerativeQuestion]:
     """Build the benchmark for a file of choice rows. It has the prompts of ``mmlu``, without the subject.
 
@@ -92,7 +92,7 @@ def build_choice_benchmark(
         )
 
     return Benchmark(
-        name=task_name(piece),
+        name=task,
         prompt_version="choice rows",
         ask=ask,
         source=piece.name,

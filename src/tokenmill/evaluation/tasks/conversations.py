@@ -17,7 +17,7 @@ import re
 import shlex
 import string
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,18 +29,17 @@ from tokenmill.data.rows import build_encoding_error
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.grading.tool_calls import dump_calls
+from tokenmill.evaluation.tasks.file_names import task_name
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, TOOL_CALLS, OnRow, Problem, check_item, ignore_row
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat, ToolCall
+from tokenmill.tokens.chat.named_columns import NamedColumns
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.chat.row_formats import (
-    SHADOWED_COLUMN_WARNING,
     Content,
     PublishedRow,
     Row,
     RowError,
-    has_shadowed_column,
-    renaming,
     row_errors,
 )
 
@@ -55,7 +54,6 @@ _VALUE_JUDGES = ("number", "boxed", "letter", "json")
 """The judges that compare a value in the answer, and not its whole text."""
 _KNOWN_UNUSED = ("column answer", "column rejected", "column label", "column id")
 """Unused columns that are expected in such data, and so cause no warning."""
-_SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
 _NAME_COLUMNS = "name the columns: --prompt-column NAME --completion-column NAME"
 _MAX_UNUSED_NAMES = 10
 _NUM_PROBED = 20
@@ -71,10 +69,9 @@ class ConversationsConfig:
     as_chat: bool = True
     """Apply the chat template. If false, the model continues a plain prompt."""
     columns: Mapping[str, str] = field(default_factory=dict)
-    """Maps a standard column name to the name in your rows, as in ``{prompt: task.text}``.
-
-    It applies to rows that lack the standard column.
-    """
+    """Maps a standard column name to the name in your rows, as in ``{prompt: task.text}``."""
+    fallback_columns: tuple[str, ...] = added(())
+    """The keys of ``columns`` that apply only to rows without the standard column."""
     reader: ReaderConfig = field(default_factory=ReaderConfig)
     """Format and encoding of the files."""
     tool_calls: bool = added(False)
@@ -140,24 +137,9 @@ def match_columns(pattern: str, names: Iterable[str]) -> list[str]:
     return [name for name in names if fnmatch.fnmatchcase(name.lower(), only_stars)]
 
 
-def task_name(piece: Piece) -> str:
-    """Return the task name for a file of conversations, such as ``test_de`` for ``test.de.jsonl.gz``."""
-    stem = _SUFFIXES.sub("", piece.name.rpartition("/")[2])
-    return re.sub("[.:]", "_", stem) or "conversations"
-
-
-def rename_task(piece: Piece, task: str) -> Piece:
-    """Rename a piece so that ``task_name`` returns ``task``. The new name keeps the suffix and is unique."""
-    if task_name(piece) == task:
-        return piece
-    stem = _SUFFIXES.sub("", piece.name)
-    return dataclasses.replace(piece, name=f"{stem}/{task}{piece.name.removeprefix(stem)}")
-
-
-def list_metrics(piece: Piece, config: ConversationsConfig) -> dict[str, str]:
+def list_metrics(task: str, config: ConversationsConfig) -> dict[str, str]:
     """Return the primary metric of each task that a file of conversations may give."""
-    name = task_name(piece)
-    return {name: config.metric} | ({name + CALLS_SUFFIX: "call_match"} if config.tool_calls else {})
+    return {task: config.metric} | ({task + CALLS_SUFFIX: "call_match"} if config.tool_calls else {})
 
 
 def holds_conversations(piece: Piece, config: ConversationsConfig) -> bool:
@@ -213,16 +195,17 @@ def read_conversations(
     warnings: list[str],
     on_row: OnRow = ignore_row,
     *,
+    task: str = "",
     has_model: bool = True,
 ) -> Iterator[Problem]:
-    """Yield the problems in a piece of a file of conversations.
+    """Yield the problems in a piece of a file of conversations. ``task`` defaults to the file's name.
 
     For each reason for which rows are left out, a warning is appended to ``warnings``. With ``has_model``,
     another warning names the parts of the rows that the model is not shown.
 
     Raises:
-        InputError: no row gives a problem, more rows are malformed than fine-tuning tolerates, or the file
-            is in a different encoding.
+        InputError: no row gives a problem, more rows are malformed than fine-tuning tolerates, the file
+            is in a different encoding, or its rows have choices that the model would not be shown.
     """
     counts = Counter[str]()  # rows by the reason for leaving them out, or "kept"
     first_by_reason: dict[str, str] = {}  # for each reason, the place and the detail of its first row
@@ -232,9 +215,11 @@ def read_conversations(
         counts[reason] += 1
         first_by_reason.setdefault(reason, f"{place}: {detail}")
 
+    named_columns = NamedColumns(config.columns, config.fallback_columns)
+
     def build_problems(row: Row, place: str) -> tuple[list[Problem], list[str]]:
-        with row_errors(), renaming(row, config.columns) as renamed_row:
-            return _build_problems(renamed_row, config, task_name(piece), place)
+        with named_columns.reading(row, place) as renamed_row, row_errors():
+            return _build_problems(renamed_row, config, task or task_name(piece), place)
 
     account = Account(on_broken=lambda where, what: leave_out(where, "broken", what))
     try:
@@ -247,8 +232,8 @@ def read_conversations(
                 leave_out(place, *error.args)
                 continue
             counts["kept"] += 1
-            if has_shadowed_column(row, config.columns) and SHADOWED_COLUMN_WARNING not in warnings:
-                warnings.append(SHADOWED_COLUMN_WARNING)
+            if has_model and "prompt" not in config.columns:
+                _refuse_choice_columns(unused_names, piece)
             unused.update(unused_names)
             for problem in problems:
                 check_item(problem, place)
@@ -271,25 +256,30 @@ def _describe_unused(unused: Counter[str], piece: Piece, config: ConversationsCo
     names = [name for name, _ in unused.most_common() if name not in renamed]
     if not names:
         return []
-    warnings = [f"the model is not shown these parts of {piece.name}: {', '.join(names[:_MAX_UNUSED_NAMES])}"]
-    # Unused columns A, B, … suggest a multiple-choice file. Offer a task definition for it.
-    letters = [letter for letter in string.ascii_uppercase if f"column {letter}" in names]
-    if letters[:2] == ["A", "B"]:
-        definition = {
-            "kind": "multiple_choice",
-            "name": "choices",
-            "query": "Question: {{ question }} Answer:",
-            "choices": ["{{ " + letter + " }}" for letter in letters],
-            "gold": "{{ " + json.dumps(letters) + ".index(answer) }}",
-        }
-        # The job cannot write to the user's working directory, so print a command. With `set -C`, the shell
-        # does not overwrite an existing file.
-        command = f"(set -C; echo {shlex.quote(json.dumps(definition))} > choices.yaml)"
-        warnings.append(
-            "to score the file as multiple choice, using the columns question and answer, "
-            f"add choices.yaml to the tasks:\n  {command}"
-        )
-    return warnings
+    return [f"the model is not shown these parts of {piece.name}: {', '.join(names[:_MAX_UNUSED_NAMES])}"]
+
+
+def _refuse_choice_columns(unused_names: Sequence[str], piece: Piece) -> None:
+    """Raise ``InputError`` if a row has choices in the columns A, B, …, which the model would not see."""
+    if "column A" not in unused_names or "column B" not in unused_names:
+        return
+    letters = [letter for letter in string.ascii_uppercase if f"column {letter}" in unused_names]
+    definition = {
+        "kind": "multiple_choice",
+        "name": "choices",
+        "query": "Question: {{ question }} Answer:",
+        "choices": ["{{ " + letter + " }}" for letter in letters],
+        "gold": "{{ " + json.dumps(letters) + ".index(answer) }}",
+    }
+    # The job cannot write to the user's working directory, so print a command. With `set -C`, the shell does
+    # not overwrite an existing file.
+    command = f"(set -C; echo {shlex.quote(json.dumps(definition))} > choices.yaml)"
+    raise InputError(
+        f"the columns {', '.join(letters)} look like choices, which the model would not be shown",
+        where=piece.name,
+        fix="to ask without them, name the prompt: --prompt-column NAME; to score multiple choice with the "
+        f"columns question and answer, add choices.yaml to the tasks:\n  {command}",
+    )
 
 
 def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> Iterator[tuple[str, Row]]:
@@ -351,11 +341,14 @@ def _build_problems(
     has_value = config.judge in _VALUE_JUDGES and not calls
     accepted = _find_value(columns, expected, config) if has_value else expected
     # Build the prompt, as a chat or as plain text.
+    reward_prompt = prompt  # a plain prompt stays a text for a reward, even with a system prompt
     chat = None
     if config.as_chat:
         chat = _read_chat(source, _as_messages(prompt, "user"))
         if len(chat.messages) > 1 or not isinstance(prompt, str):
             prompt = [message.as_dict() for message in chat.messages]
+        if not isinstance(reward_prompt, str):
+            reward_prompt = prompt
     elif not isinstance(prompt, str):
         raise RowError("wrong_type", "messages need a chat template, which is turned off")
     problem = Problem(
@@ -367,7 +360,7 @@ def _build_problems(
         judge=config.judge,
         max_new_tokens=_choose_token_limit(expected),
         chat=chat,
-        row={**columns, "prompt": prompt} if uses_reward else None,
+        row={**columns, "prompt": reward_prompt} if uses_reward else None,
     )
     if uses_reward:  # the function gets all columns
         return [problem], []

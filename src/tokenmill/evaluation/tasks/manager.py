@@ -39,6 +39,7 @@ from tokenmill.evaluation.tasks.core import CORE_TASKS, core_tasks_of
 from tokenmill.evaluation.tasks.core_items import check_core_options, read_core
 from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.fewshot import FewShotPool, one_space, shuffle_indices
+from tokenmill.evaluation.tasks.file_names import name_file_tasks, task_name
 from tokenmill.evaluation.tasks.formulations import formulate, version_of
 from tokenmill.evaluation.tasks.items import (
     PREPARED,
@@ -124,6 +125,19 @@ class TaskManager:
         self._conversations = conversations or ConversationsConfig()
         self._has_model = has_model
         self._builders: dict[str, _PromptBuilder] = {}
+        self._task_names: dict[str, str] = {}
+
+    def name_tasks(self, pieces: Iterable[Piece]) -> None:
+        """Give files of the same name different tasks. ``pieces`` are all item files of the evaluation.
+
+        Raises:
+            ConfigError: the paths of two files give the same name.
+        """
+        self._task_names = name_file_tasks(piece for piece in pieces if self.format_of(piece) == PREPARED)
+
+    def task_of(self, piece: Piece) -> str:
+        """Return the name of the task that a file of conversations or of questions with choices gives."""
+        return self._task_names.get(piece.url) or task_name(piece)
 
     def _check_names(self) -> None:
         """Raise ``ConfigError`` if ``formats``, ``asks`` or the suite names an unknown benchmark."""
@@ -253,16 +267,15 @@ class TaskManager:
         """
         if name == PREPARED and paths.is_description(piece.url):  # such as the README of a dataset folder
             return
-        if name == PREPARED and self._asks.get(OTHERS, PromptingConfig()).num_shots:
-            self.warnings.append(
-                f"the prompts of {piece.name} get no few-shot examples; to add some, list a task definition "
-                "NAME.yaml among the tasks, and put solved rows in NAME.train.csv or NAME.train.jsonl next "
-                "to it"
-            )
         if self.holds_conversations(piece):
-            self.conversation_metrics |= list_metrics(piece, self._conversations)
+            self.conversation_metrics |= list_metrics(self.task_of(piece), self._conversations)
             yield from read_conversations(
-                piece, self._conversations, self.warnings, on_row, has_model=self._has_model
+                piece,
+                self._conversations,
+                self.warnings,
+                on_row,
+                task=self.task_of(piece),
+                has_model=self._has_model,
             )
             return
         reader = self._conversations.reader
@@ -297,7 +310,7 @@ class TaskManager:
 
     def _read_choice_rows(self, piece: Piece, on_row: OnRow) -> Iterator[Item | Problem]:
         """Read a file of questions, choices and answers as a zero-shot task, and record its metric."""
-        benchmark = build_choice_benchmark(piece, self._conversations)
+        benchmark = build_choice_benchmark(piece, self._conversations, self.task_of(piece))
         requested = self._asks.get(OTHERS, PromptingConfig())
         formulation = requested.formulation or benchmark.formulation
         options = dataclasses.replace(requested, formulation=formulation, num_shots=0)

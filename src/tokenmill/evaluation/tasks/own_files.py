@@ -19,7 +19,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
@@ -27,26 +28,31 @@ from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.harness.task_files import YAML_SUFFIXES, is_task_file
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
-from tokenmill.evaluation.tasks.conversations import CALLS_SUFFIX, ConversationsConfig, task_name
+from tokenmill.evaluation.tasks.conversations import CALLS_SUFFIX, ConversationsConfig
 from tokenmill.evaluation.tasks.definitions import read_definition
 from tokenmill.evaluation.tasks.items import PREPARED, REPLY, REWARD, Item, Problem, list_whole_files
-from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.evaluation.tasks.suites import Suite
+from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
+from tokenmill.evaluation.tasks.suites import PromptingConfig, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY, ROW_FORMAT, holds_documents
 from tokenmill.evaluation.tasks.trained_columns import (
-    COLUMN_FLAGS,
     Columns,
+    find_fallback_columns,
     find_trained_columns,
     merge_columns,
     read_first_rows,
     refuse_unfitting_columns,
 )
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.tokens.chat.row_formats import has_column
 
 __all__: list[str] = []
 
-_NOT_LABELS = ("text", "id", "metadata")
-"""Columns of a file of documents that cannot be labels, and so cause no warning."""
+_DOCUMENT_COLUMNS = re.compile(
+    r"text|meta(data)?|(\w+_)?(id|ur[li]|path|date|time|timestamp|at|count|length)|title|authors?|source|dump"
+    r"|(file_?)?name|licen[cs]e|lang(uage)?(_score)?|created|added|year|version",
+    re.IGNORECASE,
+)
+"""Matches the columns that describe a document. Any other column next to ``text`` may hold answers."""
 _MAX_COUNTED = 2048
 """Maximum number of prepared items per file that are read before any job starts. Such files can be large."""
 _SPLITS = ("", r"\.test", r"\.\d{1,5}", r"\.validation", r"\.dev")
@@ -71,6 +77,8 @@ class TaskFiles:
     """Maps file name patterns to the custom task whose rows the files hold."""
     with_trained_columns: set[str] = field(default_factory=set)
     """URLs of the files that have the columns which a model was fine-tuned on."""
+    fallback_columns: list[str] = field(default_factory=list)
+    """The models' training columns that yield to a file's standard column, by their standard names."""
 
     def choose_columns(self, options: ConversationsConfig, trained: Mapping[str, Columns]) -> dict[str, str]:
         """Return the column mapping of ``options``, plus the models' training columns that the files have.
@@ -88,6 +96,8 @@ class TaskFiles:
                 usual: own for usual, own in columns.items() if usual not in columns_by_url[piece.url]
             }
             refuse_unfitting_columns(piece, options, columns_of_other_files)
+            fallbacks = find_fallback_columns(piece, options, columns_of_other_files)
+            self.fallback_columns = sorted({*self.fallback_columns, *fallbacks})
         if columns:
             named = ", ".join(f"{own} as the {usual}" for usual, own in columns.items())
             _log.warning("your rows are read with the columns that the model was trained on: %s", named)
@@ -109,6 +119,9 @@ class TaskFiles:
         """Move the paths that hold documents from ``items`` to ``texts``.
 
         ``is_asked`` says whether the user has listed ``perplexity`` among the tasks.
+
+        Raises:
+            InputError: a file may hold documents or questions, or perplexity has no documents.
         """
         manager = TaskManager("", self.formats, {}, list_pieces(self.definitions), (), options)
         prefers_text = is_asked or "text" in options.columns
@@ -134,7 +147,7 @@ class TaskFiles:
                 self.texts.append(path)
         self.items = [path for path in self.items if path not in self.texts]
         if not prefers_text:
-            _warn_of_unused_columns(self.texts, options)
+            _refuse_answer_columns(self.texts, options)
         if is_asked and not self.texts:
             raise InputError(
                 "perplexity needs documents, but none of the given files contains any",
@@ -217,7 +230,9 @@ def check_task_files(
     builtin_names = [name for name in files.items if name in BENCHMARKS]
     judges: set[str] = set()
     task_urls: dict[str, str] = {}
-    for piece in list_pieces(files.items):
+    item_files = list_pieces(files.items)
+    manager.name_tasks(item_files)
+    for piece in item_files:
         name = manager.format_of(piece)
         is_chat = manager.holds_conversations(piece)
         kinds.has_conversations |= is_chat
@@ -225,7 +240,7 @@ def check_task_files(
         has_choice_rows = manager.holds_choice_rows(piece)
         kinds.has_choice_rows |= has_choice_rows
         if is_chat or has_choice_rows:
-            _warn_of_same_name(piece, task_urls)
+            task_urls[manager.task_of(piece)] = piece.url
         if name in BENCHMARKS:
             builtin_names.append(name)
             continue
@@ -238,13 +253,16 @@ def check_task_files(
         judges |= {problem.judge for problem in problems if not problem.checks_calls}
         kinds.has_calls |= any(load_calls(problem.answers[0]) for problem in problems if problem.checks_calls)
         kinds.with_choices += dict.fromkeys(item.task for item in items if isinstance(item, Item))
+    own_files = [piece for piece in item_files if piece.url in task_urls.values()]
+    _refuse_absent_columns(own_files, options)
+    if has_model:
+        _refuse_unused_shots(own_files, config, option)
     kinds.with_choices += [
         name for name in builtin_names if manager.options_of(name).formulation != "generative"
     ]
     kinds.has_benchmarks = bool(builtin_names)
     if kinds.has_calls:
         _check_names_of_calls(task_urls)
-    _warn_of_texts(files.texts, config)
     kinds.takes_judge = kinds.has_conversations or REWARD in judges
     # A judge that is meant for other rows is dropped here, so that only the reading options are checked.
     if shares_judge and config.conversations and not kinds.takes_judge:
@@ -253,9 +271,15 @@ def check_task_files(
             config, conversations=None if reading_options == ConversationsConfig() else reading_options
         )
     _check_judges(judges, kinds, config, option)
+    _log_warnings(manager, files, config)
+    return kinds
+
+
+def _log_warnings(manager: TaskManager, files: TaskFiles, config: EvaluateConfig) -> None:
+    if files.texts and (config.as_chat or config.asks):
+        _log.warning("perplexity is measured on plain text, without a chat template or few-shot examples")
     for warning in manager.warnings:
         _log.warning("%s", warning)
-    return kinds
 
 
 def _check_names_of_calls(task_urls: Mapping[str, str]) -> None:
@@ -270,37 +294,49 @@ def _check_names_of_calls(task_urls: Mapping[str, str]) -> None:
             )
 
 
-def _warn_of_same_name(piece: Piece, task_urls: dict[str, str]) -> None:
-    """Record a file in ``task_urls`` under its task's name, and warn if another file has that name."""
-    first = task_urls.setdefault(task_name(piece), piece.url)
-    if first != piece.url:
-        _log.warning(
-            "%s and %s have the same name, so they are scored together as one task", first, piece.url
+def _refuse_absent_columns(pieces: Sequence[Piece], options: ConversationsConfig) -> None:
+    """Raise ``InputError`` if no row of the user's files has the column named as prompt or completion."""
+    for standard_name in ("prompt", "completion"):
+        name = options.columns.get(standard_name)
+        if not (name and pieces):
+            continue
+        rows = read_chat_rows(pieces, options.reader, options.columns, Account())
+        if not any(has_column(row, name) for _, row in rows):
+            raise InputError(
+                f"no row has the column {name}",
+                where=", ".join(piece.url for piece in pieces),
+                fix=f"correct or remove --{standard_name}-column",
+            )
+
+
+def _refuse_unused_shots(pieces: Sequence[Piece], config: EvaluateConfig, option: Callable[..., str]) -> None:
+    """Raise ``ConfigError`` if all tasks should get few-shot examples, which the user's files cannot."""
+    if pieces and config.asks.get(OTHERS, PromptingConfig()).num_shots:
+        raise ConfigError(
+            "a file without a task definition cannot get few-shot examples",
+            where=", ".join(piece.url for piece in pieces),
+            fix="list a definition NAME.yaml among the tasks, and put solved rows in NAME.train.csv or "
+            f"NAME.train.jsonl next to it; or evaluate the file zero-shot: {option('shots', 0)}",
         )
 
 
-def _warn_of_unused_columns(paths: Sequence[str], options: ConversationsConfig) -> None:
-    """Warn about files that were taken for documents, although another column may hold labels."""
+def _refuse_answer_columns(paths: Sequence[str], options: ConversationsConfig) -> None:
+    """Raise ``InputError`` for a file that was taken for documents, although a column may hold answers."""
     for piece in list_pieces(paths):
         if not re.search(f"{ROW_FORMAT}$", piece.name):
             continue
         names = dict.fromkeys(name for row in read_first_rows(piece, options) for name in row)
-        if unused := [name for name in names if name.lower() not in _NOT_LABELS]:
-            _log.warning(
-                "%s is scored by the perplexity of its text column, and these columns are not used: %s. To "
-                "score answers instead, pass %s. To confirm that you want perplexity, add %s to the tasks",
-                *(piece.name, ", ".join(unused), COLUMN_FLAGS, PERPLEXITY),
+        if unused := [name for name in names if not _DOCUMENT_COLUMNS.fullmatch(name)]:
+            path = shlex.quote(piece.url)
+            answer_column = next((name for name in unused if name.lower() == "label"), unused[0])
+            raise InputError(
+                "a file may hold questions with answers, or documents whose perplexity is measured",
+                where=piece.url,
+                got=f"the columns {', '.join(names)}",
+                fix=f"to score the answers: tokenmill evaluate MODEL --tasks {path} --prompt-column text "
+                f"--completion-column {shlex.quote(answer_column)}; to measure the perplexity of the text: "
+                f"tokenmill evaluate MODEL --tasks {PERPLEXITY},{path}",
             )
-
-
-def _warn_of_texts(paths: Sequence[str], config: EvaluateConfig) -> None:
-    """Warn about prompt options that perplexity ignores, and about files that share a task name."""
-    if paths and (config.as_chat or config.asks):
-        _log.warning("perplexity is measured on plain text, without a chat template or few-shot examples")
-    task_urls: dict[str, str] = {}
-    for piece in list_pieces(paths):
-        if re.search(f"{ROW_FORMAT}$", piece.name):
-            _warn_of_same_name(piece, task_urls)
 
 
 def _check_judges(

@@ -7,15 +7,16 @@ document each, together form the task ``documents``.
 import dataclasses
 import itertools
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WholeInput
 from tokenmill.data.formats.reading import Account
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError, InputError
-from tokenmill.evaluation.tasks.conversations import ConversationsConfig, task_name
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.evaluation.tasks.conversations import ConversationsConfig
+from tokenmill.evaluation.tasks.file_names import name_file_tasks
+from tokenmill.run_folder.jobs.job import Piece, Tolerance
 
 __all__: list[str] = []
 
@@ -34,24 +35,46 @@ def holds_documents(piece: Piece, config: ConversationsConfig) -> bool:
     return first is not None and first.metadata.keys().isdisjoint({"query", "choices"})
 
 
+def name_text_tasks(pieces: Sequence[Piece]) -> dict[str, str]:
+    """Return the task name of each file of rows, by the file's URL."""
+    names = name_file_tasks(piece for piece in pieces if re.search(f"{ROW_FORMAT}$", piece.name))
+    # The suffix keeps wikitext.jsonl apart from the benchmark of that name.
+    return {url: f"{name}_text" for url, name in names.items()}
+
+
 def read_texts(
-    pieces: Sequence[Piece], config: ConversationsConfig, max_items: int, warn: Callable[[str], None]
+    pieces: Sequence[Piece],
+    names: Mapping[str, str],
+    config: ConversationsConfig,
+    max_items: int,
+    warn: Callable[[str], None],
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield (task, id, text) for each document. ``max_items`` limits each task, unless it is 0."""
+    """Yield (task, id, text) for each document. ``max_items`` limits each task, unless it is 0.
+
+    ``names`` is the result of ``name_text_tasks`` for all files of the evaluation.
+    """
     tasks: dict[str, list[Piece]] = {}
     for piece in pieces:
-        # The suffix keeps wikitext.jsonl apart from the benchmark of that name.
-        name = f"{task_name(piece)}_text" if re.search(f"{ROW_FORMAT}$", piece.name) else "documents"
-        tasks.setdefault(name, []).append(piece)
+        tasks.setdefault(names.get(piece.url, "documents"), []).append(piece)
     skipped_records: list[str] = []
 
     def note(where: str, what: str) -> None:
         skipped_records.append(f"{where}: {what}")
 
     for name, task_pieces in tasks.items():
-        documents = _read(task_pieces, config, Account(on_broken=note, on_passed_over=note))
-        for number, document in enumerate(itertools.islice(documents, max_items or None)):
-            yield name, f"{number}:{document.id}", document.text
+        account = Account(on_broken=note, on_passed_over=note)
+        num_documents = 0
+        for document in itertools.islice(_read(task_pieces, config, account), max_items or None):
+            yield name, f"{num_documents}:{document.id}", document.text
+            num_documents += 1
+        num_broken = sum(account.broken.values())
+        if num_broken > Tolerance().broken_share * (num_broken + num_documents):
+            raise InputError(
+                f"too many records of the task {name} cannot be read",
+                where=skipped_records[0],
+                got=f"{num_broken:,} of {num_broken + num_documents:,} records",
+                fix="fix or remove these records",
+            )
     if skipped_records:
         warn(f"records that are not scored: {len(skipped_records):,}; the first is {skipped_records[0]}")
 

@@ -91,6 +91,12 @@ def refuse_unfitting_columns(piece: Piece, config: ConversationsConfig, columns:
             )
 
 
+def find_fallback_columns(piece: Piece, config: ConversationsConfig, columns: Columns) -> list[str]:
+    """Return the standard names that a file has as columns, next to those that other files use for them."""
+    row = _read_typical_row(piece, config, list(columns.values())) if columns else {}
+    return [standard for standard, name in columns.items() if standard in row and has_column(row, name)]
+
+
 def _read_typical_row(piece: Piece, config: ConversationsConfig, names: Sequence[str]) -> Row:
     """Merge a file's first rows into one row, which has the first value of each column that is not None.
 

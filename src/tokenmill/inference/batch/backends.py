@@ -28,6 +28,7 @@ from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.faults import REFUSES_REQUEST, EndpointFault
 from tokenmill.inference.endpoint.fields import AdaptedFields, report_adaptations
+from tokenmill.inference.endpoint.served_model import watch_served_model
 from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.generation.batching import Batcher, SequenceState
 from tokenmill.inference.loading import LoadedModel, checkpoint_engine
@@ -88,17 +89,20 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
     if config.server:
         key = variable(config.endpoint.key_variable).strip() or secrets.token_hex(32)
     with serving(config.server, config.endpoint.base_url, key=key) as (url, server):
-        if server and is_open(url):
-            task.log.warning(
-                "the server at %s lists its models without an API key, so other users of this node may reach "
-                "it; pass {key_file} in server.command, as in --api-key-file {key_file}",
-                url,
+        if config.server and config.server.may_lack_key and is_open(url):
+            raise ConfigError(
+                "the server asks for no API key, so other users of this node could query the model",
+                where=url,
+                fix="pass {key_file} in server.command, as in --api-key-file {key_file}; or accept that: "
+                f"--set jobs.{task.job.name}.config.server.allow_no_key=true",
             )
         check = functools.partial(_check_running, task, server)
         backend = EndpointBackend(
             replace(config.endpoint, base_url=url), check, key=key, adapts=config.format == "documents"
         )
-        with contextlib.closing(backend):
+        # A server that the task has started cannot be replaced while the task runs.
+        watching = contextlib.nullcontext() if server else backend.watch_model(task)
+        with contextlib.closing(backend), watching:
             if uses_chats and not config.trained_prompt:
                 backend.decline_trained_prompt()
             yield backend
@@ -336,6 +340,10 @@ class EndpointBackend:
             total.merge(endpoint.counters)
         return total
 
+    def watch_model(self, task: Task) -> contextlib.AbstractContextManager[None]:
+        """Return a context that fails if the server has another model than when the task's job began."""
+        return watch_served_model(self._endpoints["chat"], task)
+
     def decline_trained_prompt(self) -> None:
         """Ask the server not to add the model's trained prompt to the chats that are sent from now on."""
         self._endpoints["chat"] = self._endpoints["chat"].without_trained_prompt()
@@ -362,7 +370,7 @@ class EndpointBackend:
 
     def _request(self, request: BatchRequest) -> Answer:
         endpoint = self._endpoints[request.api]
-        send = endpoint.ask if self._adapts else endpoint.answer
+        send = functools.partial(endpoint.ask, needs_format=True) if self._adapts else endpoint.answer
         try:
             result = send(request.name, request.body)
         except InputError as error:  # concerns only this row

@@ -28,6 +28,7 @@ from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.table import NO_TEXT, returns_table
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
+from tokenmill.inference.endpoint.fields import cut_at_stop
 from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Answer", "BatchRequest", "answer_text"]
@@ -234,6 +235,9 @@ def _reasoning(answer: Answer) -> str:
 def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Document:
     """Return a copy of a row's document with the columns of its answer added."""
     text, finish_reason = answer_text(answer)
+    if config.endpoint and text != cut_at_stop(text, config.stops):  # a server gets only the first stops
+        text = cut_at_stop(text, config.stops)
+        finish_reason = "stop"
     column = config.column
     columns: dict[str, Any] = {
         f"{column}_finish_reason": finish_reason,

@@ -20,6 +20,7 @@ from typing import BinaryIO
 
 from tokenmill.base import system
 from tokenmill.base.environment import variables
+from tokenmill.config.values import added
 from tokenmill.errors import EndpointError
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.network.transport import probe_status
@@ -65,6 +66,16 @@ class ServerConfig:
     """
     start_seconds: float = 1800.0
     """Timeout for the server to become ready."""
+    allow_no_key: bool = added(False)
+    """Accept a server that asks for no API key. Other users of the node can then query it."""
+
+    @property
+    def may_lack_key(self) -> bool:
+        """Whether to check that the server asks for a key.
+
+        A command with ``{key_file}`` is trusted, since llama.cpp lists its models to everyone even then.
+        """
+        return not self.allow_no_key and "{key_file}" not in self.command
 
 
 class Server:

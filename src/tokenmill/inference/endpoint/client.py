@@ -37,6 +37,7 @@ from tokenmill.inference.endpoint.fields import (
     cut_at_stop,
     describe_adaptations,
     find_adaptations,
+    find_lost_fields,
     sampling_fields,
 )
 from tokenmill.inference.endpoint.sender import SYSTEM_CLOCK, Clock, RequestSender
@@ -160,9 +161,7 @@ class Endpoint:
     ) -> list[tuple[GeneratedText, ...]]:
         """Generate continuations of each prompt, and return them in the order of the prompts.
 
-        A server may apply its own penalties and limits. vLLM takes them from the model's
-        ``generation_config.json`` unless it was started with ``--generation-config vllm``, and so does
-        ``tokenmill serve`` without ``--no-generation-config``.
+        A server may apply its own penalties and limits (see ``without_sampling_defaults``).
 
         Args:
             prompts: texts to continue.
@@ -205,24 +204,24 @@ class Endpoint:
         starts = range(0, len(texts), num_requested)
         return [tuple(texts[start : start + num_requested]) * num_repeats for start in starts]
 
-    def find_applied_defaults(self, sampling: SamplingConfig) -> dict[str, Any]:
-        """Return the server's own sampling defaults that would affect ``generate`` with these options.
+    def fetch_model_card(self) -> dict[str, Any] | None:
+        """Return the model's entry in ``/models``, which may be empty, or None without a connection."""
+        return self._sender.fetch_model_card()
 
-        ``tokenmill serve`` lists its defaults in ``/models``. The result is empty for a server that lists
-        none or does not answer. In the latter case, the generation requests report the error.
+    def without_sampling_defaults(self, sampling: SamplingConfig) -> Self:
+        """Return a view of this endpoint whose requests turn off the server's own penalty and top-k.
+
+        vLLM and ``tokenmill serve`` take these from the model's ``generation_config.json``. For any other
+        server the endpoint itself is returned, since hosted APIs reject the two fields.
         """
-        listed = self._sender.fetch_model_card().get("sampling_defaults")
-        defaults = listed if isinstance(listed, dict) else {}
+        card = self.fetch_model_card() or {}
+        if card.get("owned_by") != "vllm" and not card.get("sampling_defaults"):
+            return self
         # Requests state temperature and top_p themselves, and top_k does not change greedy decoding.
-        neutral_values: dict[str, tuple[int, ...]] = {"repetition_penalty": (1,)}
+        neutral_values = {"repetition_penalty": 1}
         if sampling.temperature and not sampling.top_k:
-            neutral_values["top_k"] = (0, -1)
-        defaults = {key: value for key, value in defaults.items() if self._extra_body.get(key) is None}
-        return {
-            key: defaults[key]
-            for key in neutral_values
-            if key in defaults and defaults[key] not in neutral_values[key]
-        }
+            neutral_values["top_k"] = -1
+        return self._with_fields(neutral_values)
 
     def without_trained_prompt(self) -> Self:
         """Return a view of this endpoint whose chat requests turn off the model's trained prompt.
@@ -230,10 +229,14 @@ class Endpoint:
         ``tokenmill serve`` announces in ``/models`` that it adds such a prompt. For any other server the
         endpoint itself is returned, so the extra field is never sent there.
         """
-        if self.config.api != "chat" or not self._sender.fetch_model_card().get("trained_prompt"):
+        if self.config.api != "chat" or not (self.fetch_model_card() or {}).get("trained_prompt"):
             return self
+        return self._with_fields({"trained_prompt": False})
+
+    def _with_fields(self, fields: Mapping[str, Any]) -> Self:
+        """Return a view of this endpoint that also sends ``fields``, unless ``extra_body`` sets them."""
         view = copy.copy(self)
-        view._extra_body = {"trained_prompt": False, **self._extra_body}  # noqa: SLF001 - the same class
+        view._extra_body = {**fields, **self._extra_body}  # noqa: SLF001 - the same class
         return view
 
     def answer(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
@@ -247,10 +250,16 @@ class Endpoint:
         """
         return self._require_response(name, self._send(name, body))
 
-    def ask(self, name: str, body: Mapping[str, Any]) -> dict[str, Any] | EndpointFault:
+    def ask(
+        self, name: str, body: Mapping[str, Any], *, needs_format: bool = False
+    ) -> dict[str, Any] | EndpointFault:
         """Send a request like ``answer``, but rename or drop the fields that the server rejects.
 
-        If the server refuses the prompt, the fault is returned instead of raised.
+        If the server refuses the prompt, the fault is returned instead of raised. ``needs_format`` says
+        that the caller cannot use an answer that ignores ``response_format``.
+
+        Raises:
+            ConfigError: the server answers only without a field that changes the answer.
         """
         with self._lock:
             adapted = dict(self.adapted_fields)
@@ -268,6 +277,8 @@ class Endpoint:
                 self._check_fields(result, renamed_fields)
                 return result
             adapted |= new_adaptations
+        for field in find_lost_fields(body, adapted, needs_format=needs_format):
+            raise self._rejection_error(field, f"an answer only without {field}: {json.dumps(body[field])}")
         # Remember the changes only once they have led to an answer. An error that seems to reject a field may
         # merely quote the prompt.
         with self._lock:
@@ -293,13 +304,16 @@ class Endpoint:
         The caller passes fields that are also part of other requests, so those requests would fail too.
         """
         for name in filter(fault.rejects_field, names):
-            raise ConfigError(
-                f"the endpoint rejects the field {name}",
-                where=self._sender.url,
-                got=fault.message,
-                fix=f"change or drop it: --extra-body '{{{name}: null}}' for tokenmill evaluate, or "
-                f"extra_body: {{{name}: null}} in a job's endpoint",
-            )
+            raise self._rejection_error(name, fault.message)
+
+    def _rejection_error(self, name: str, got: str) -> ConfigError:
+        return ConfigError(
+            f"the endpoint rejects the field {name}",
+            where=self._sender.url,
+            got=self._sender.quote(got),
+            fix=f"change or drop it: --extra-body '{{{name}: null}}' for tokenmill evaluate, or "
+            f"extra_body: {{{name}: null}} in a job's endpoint",
+        )
 
     def _require_response(self, name: str, result: dict[str, Any] | EndpointFault) -> dict[str, Any]:
         """Return the response, or raise InputError for a fault that came without one.

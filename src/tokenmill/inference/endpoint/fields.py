@@ -2,7 +2,7 @@
 
 ``Endpoint`` sends tokenmill's sampling fields together with the user's ``extra_body``. If a server rejects
 one of tokenmill's fields, the field is renamed or left out. This needs no table of model names, because the
-server's error names the field.
+server's error names the field. A field that changes the answers is never left out.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,6 +27,18 @@ _ADAPTATIONS: AdaptedFields = {
     **dict.fromkeys(("temperature", "top_p", "top_k", "min_p", "seed", "stop")),
     **dict.fromkeys(("response_format", "chat_template_kwargs")),
 }
+_DISPENSABLE_VALUES = {
+    "temperature": (0, 1),
+    "top_p": (1,),
+    "top_k": (),
+    "min_p": (),
+    "chat_template_kwargs": (),
+}
+"""For each field that changes the answers, the values with which it may still be left out.
+
+Temperature 0 is tokenmill's default. A model that rejects it has only one temperature, so its answers are
+those that any client gets.
+"""
 
 
 def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
@@ -45,6 +57,20 @@ def sampling_fields(sampling: SamplingConfig, name: str) -> dict[str, Any]:
 def find_adaptations(fault: EndpointFault, body: Mapping[str, Any]) -> AdaptedFields:
     """Return the adaptations for the fields of ``body`` that the server's error rejects."""
     return {name: new for name, new in _ADAPTATIONS.items() if name in body and fault.rejects_field(name)}
+
+
+def find_lost_fields(body: Mapping[str, Any], adapted: AdaptedFields, *, needs_format: bool) -> list[str]:
+    """Return the fields that were left out of a request, although its answer depends on them.
+
+    >>> find_lost_fields({"seed": 7, "top_k": 20}, {"seed": None, "top_k": None}, needs_format=False)
+    ['top_k']
+    """
+    dispensable = _DISPENSABLE_VALUES | ({"response_format": ()} if needs_format else {})
+    return [
+        name
+        for name, values in dispensable.items()
+        if name in adapted.keys() & body.keys() and body[name] not in values
+    ]
 
 
 def adapt_body(body: Mapping[str, Any], adapted: AdaptedFields) -> dict[str, Any]:
@@ -90,8 +116,7 @@ def describe_adaptations(adapted: AdaptedFields) -> str:
 def report_adaptations(adapted: AdaptedFields, task: Task) -> None:
     """Record adapted fields, if there are any, in the job's report."""
     if adapted:
-        title = f"Warnings of the endpoint of {task.job.name}"
-        task.report.note(title, describe_adaptations(adapted), kind="warning")
+        task.report.warn(f"Warnings of the endpoint of {task.job.name}", describe_adaptations(adapted))
 
 
 def identify_endpoint(config: EndpointConfig) -> dict[str, Any]:

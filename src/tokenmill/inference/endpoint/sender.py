@@ -138,20 +138,25 @@ class RequestSender:
                 self.count(kind, (billed.get("usage") or {}).get(kind) or 0)
         return result
 
-    def fetch_model_card(self) -> dict[str, Any]:
-        """Return the model's entry in ``/models``, if the server lists exactly one model.
+    def fetch_model_card(self) -> dict[str, Any] | None:
+        """Return the model's entry in ``/models``. A server with one model may list it under any name.
 
-        Returns an empty dict otherwise, and if the request fails.
+        Returns an empty dict if the server has no such entry, and None if the server cannot be reached.
         """
         url = f"{self._config.base_url.rstrip('/')}/models"
         connections = ConnectionPool(url, self._key, _MODELS_TIMEOUT_SECONDS)
         try:
-            [card] = json.loads(connections.get()[2])["data"]
-            return dict(card)
-        except (OSError, HTTPException, ValueError, LookupError, TypeError):
+            cards = [dict(card) for card in json.loads(connections.get()[2])["data"]]
+        except (OSError, HTTPException):
+            return None
+        except (ValueError, LookupError, TypeError):
             return {}
         finally:
             connections.close()
+        if len(cards) == 1:
+            return cards[0]
+        names = (self._config.model, f"{self._config.model}:latest")  # Ollama adds the default tag
+        return next((card for card in cards if card.get("id") in names), {})
 
     def quote(self, text: str) -> str:
         """Prepare server output for a message: shorten it, and redact the key and any proxy password."""
