@@ -1,4 +1,4 @@
-"""Tests of the trust check for another user's run: commands print a notice, and ask at a terminal."""
+"""Tests of the trust check for another user's run: commands print a notice, and require consent."""
 
 import contextlib
 import json
@@ -30,6 +30,7 @@ def run(tmp_path, monkeypatch):
     Path("r.yaml").write_text(RECIPE)
     umask = os.umask(0o002)
     try:
+        Path("run").mkdir()  # the group may write to it
         tokenmill.run("r.yaml", "run", executor="local", prometheus="m.prom", quiet=True)
     finally:
         os.umask(umask)
@@ -77,10 +78,8 @@ def test_untrusted_run_causes_no_imports_or_writes_without_confirmation(
     assert "--trust-run" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("answer", "option"), [("Y", ""), ("n", "--trust-run"), (None, "")])
-def test_another_users_run_resumes_with_one_notice_if_confirmed_or_non_interactive(
-    theirs, tmp_path, capsys, answer, option
-):
+@pytest.mark.parametrize(("answer", "option"), [("Y", ""), ("n", "--trust-run"), (None, "--trust-run")])
+def test_another_users_run_resumes_with_one_notice_if_confirmed(theirs, tmp_path, capsys, answer, option):
     with terminal(answer) if answer else contextlib.nullcontext():
         assert mill(f"resume run --quiet {option}") == 0
     text = capsys.readouterr().err
@@ -88,6 +87,12 @@ def test_another_users_run_resumes_with_one_notice_if_confirmed_or_non_interacti
     assert "custom code: entries.count" in text
     assert f"metrics file: {tmp_path}/m.prom" in text
     assert Path("m.prom").exists()
+
+
+def test_another_users_run_is_refused_without_a_terminal(theirs, capsys):
+    assert mill("resume run") == 1
+    assert "add --trust-run" in capsys.readouterr().err
+    assert not Path("m.prom").exists()
 
 
 def test_commands_that_run_no_code_of_another_users_run_show_no_trust_notice(theirs, capsys):
@@ -115,13 +120,14 @@ def test_trust_notice_names_a_single_run_file_owned_by_another_user(run, monkeyp
         return os.stat_result((*found[:4], 54321, *found[5:])) if path == replaced else found
 
     monkeypatch.setattr(Path, "lstat", lstat)
-    trust.confirm_run(str(run))
+    with pytest.raises(IdentityError):
+        trust.confirm_run(str(run))
     assert f"{NOTICE}: 54321 ({replaced.relative_to(run)})\n" in capsys.readouterr().err
 
 
 def test_run_records_are_owner_writable_only_and_looser_permissions_cause_a_warning(run, capsys):
     records = [run / "run.json", run / "placement.json", *run.glob("jobs/*/job.yaml")]
-    assert {path.stat().st_mode & 0o777 for path in records} == {0o644}
+    assert {path.stat().st_mode & 0o777 for path in records} == {0o640}
     trust.confirm_run(str(run))
     assert capsys.readouterr().err == ""
     records[0].chmod(0o666)
@@ -131,7 +137,8 @@ def test_run_records_are_owner_writable_only_and_looser_permissions_cause_a_warn
 
 def test_trust_notice_escapes_control_characters_from_run_records(theirs, capsys):
     (theirs / "telling.json").write_text(json.dumps({"prometheus": "/a\x1b[2J\nb"}))
-    trust.confirm_run(str(theirs))
+    with pytest.raises(IdentityError):
+        trust.confirm_run(str(theirs))
     assert r"metrics file: /a\x1b[2J\nb" in capsys.readouterr().err
 
 
@@ -142,7 +149,7 @@ def test_trust_notice_hides_url_secrets_without_hiding_other_text(theirs, capsys
         "command": "serve ftp://me:sesame@a.invalid/ https://a.invalid/?key=sesame --last",
     }
     (theirs / "run.json").write_text(json.dumps(record))
-    assert mill("alerts run --send") == 0
+    assert mill("alerts run --send --trust-run") == 0
     text = capsys.readouterr().err
     assert "custom code: entries.count" in text
     assert "commands: serve ftp://a.invalid/ https://a.invalid --last" in text
@@ -169,7 +176,8 @@ def test_restart_in_frozen_code_passes_trust_by_environment_variable_not_by_flag
     calls = []
     monkeypatch.setattr(os, "execve", lambda *arguments: calls.append(arguments))
     monkeypatch.setattr(sys, "argv", ["tokenmill", "resume", "run", "--trust-run"])
-    restart_frozen("run", "resume")
+    with trust.trust_scope(is_trusted=True):
+        restart_frozen("run", "resume")
     assert f"frozen code: {theirs}/code/s.zip" in capsys.readouterr().err
     [(_, words, variables)] = calls
     assert words[-2:] == ["resume", "run"]

@@ -75,13 +75,17 @@ def _replace_module(lab: Lab, run: str, name: str) -> None:
 def _try_their_runs(lab: Lab) -> Findings:
     run = _their_run(lab, "theirs")
     output = "".join(lab.shell(f"tokenmill {command} {run}") for command in _READERS)
+    unattended = _their_run(lab, "unattended")
     names = ", ".join(f"`{command}`" for command in _READERS)
     return {
         f"{names} of its run": _outcome(lab, output),
         "`resume` of its run at a terminal, answered with no": _resume_at_terminal(lab, run, "n"),
         "`resume` of its run at a terminal, answered with yes": _resume_at_terminal(lab, run, "y"),
         "`resume` of its run without a terminal": _outcome(
-            lab, lab.shell(f"tokenmill resume {_their_run(lab, 'unattended')}")
+            lab, lab.shell(f"tokenmill resume {unattended}", check=False)
+        ),
+        "`resume --trust-run` of its run": _outcome(
+            lab, lab.shell(f"tokenmill resume {unattended} --trust-run")
         ),
     }
 

@@ -1,8 +1,8 @@
-"""Warn, and ask at a terminal, before a command acts on a run that another account has written.
+"""Require the user's consent before a command acts on a run that another account has written.
 
 A run's records name code to import, shell commands, secret files and output locations. A command that
 continues the run uses all of these with its own user's permissions, so such commands call ``confirm_run``
-first.
+first. Consent is ``--trust-run``, or a yes at a terminal. A missing terminal is no consent.
 
 Records are replaced and never edited in place, so a file's owner is its author, even in the user's own run.
 Object stores have no file owners, so the modules that a run has stored there always need consent.
@@ -32,7 +32,10 @@ __all__: list[str] = []
 
 TRUST_OPTION = "--trust-run"
 CONFIRMED_VARIABLE = "TOKENMILL_CONFIRMED_RUN"
-"""Environment variable with the run that a command confirmed before it restarted under frozen code."""
+"""Environment variable with the run that a command confirmed before it started this process.
+
+It is set for a restart under frozen code, and for a controller job.
+"""
 # Files and folders of a run that decide what is executed. Their owners are checked.
 _RECORDS = (
     RUN_JSON,
@@ -69,7 +72,7 @@ class _Scope:
     is_trusted: bool = False
     confirmed: set[str] = field(default_factory=set)
     authors: set[tuple[Path, int]] = field(default_factory=set)
-    """The pairs of run folder and user id about which the user has already been warned."""
+    """The pairs of run folder and user id to which the user has already agreed."""
 
 
 _scope: ContextVar[_Scope | None] = ContextVar("trust_scope", default=None)
@@ -86,9 +89,9 @@ def trust_scope(*, is_trusted: bool) -> Iterator[None]:
 
 
 def confirm_run(run_url: str) -> None:
-    """Warn if other accounts have written a run's records, and ask for confirmation at a terminal.
+    """Require consent if other accounts have written a run's records.
 
-    The warning lists the code, commands and secrets that the records name.
+    A notice lists the code, commands and secrets that the records name.
 
     Raises:
         IdentityError: the user has not agreed.
@@ -116,7 +119,7 @@ def confirm_run(run_url: str) -> None:
 
 
 def confirm_pickles(run_url: str, urls: Iterable[str]) -> None:
-    """Warn and ask, like ``confirm_run``, before pickled results of another account are loaded.
+    """Require consent, like ``confirm_run``, before pickled results of another account are loaded.
 
     That account's tasks may have written them after the run was confirmed.
 
@@ -141,7 +144,7 @@ def confirm_pickles(run_url: str, urls: Iterable[str]) -> None:
 
 
 def _confirm_authors(run: Path, authors: Mapping[int, Sequence[str]], scope: _Scope) -> None:
-    """Print which records other accounts have written, and ask for confirmation at a terminal.
+    """Print which records other accounts have written, and require consent.
 
     ``authors`` maps each user id to the names of the files that it owns.
     """
@@ -149,38 +152,18 @@ def _confirm_authors(run: Path, authors: Mapping[int, Sequence[str]], scope: _Sc
     # Bypass the redaction of stderr: the records declare which strings are secrets, and so could hide any
     # words of the notice.
     print(notice, file=unfiltered(sys.stderr), flush=True)
-    if not scope.is_trusted and is_at_terminal() and not _ask(notice):
+    if not _has_consent(notice, scope):
         raise IdentityError(
             "you have not confirmed that you trust this run, so nothing was done",
             where=str(run),
-            fix=f"answer y, or add {TRUST_OPTION} (in Python: trust_run=True)",
+            fix=f"answer y at a terminal, or add {TRUST_OPTION} (in Python: trust_run=True)",
         )
     scope.authors.update((run, owner) for owner in authors)
 
 
-def require_consent(run_url: str) -> None:
-    """Like ``confirm_run``, but refuse another account's run if the user cannot be asked.
-
-    This is for commands that only read a run, whose user does not expect to execute its code.
-
-    Raises:
-        IdentityError: the user has not agreed, or cannot be asked.
-    """
-    if storage.is_local(run_url) and not (_is_trusted_in_advance() or is_at_terminal()):
-        run = Path(os.path.realpath(storage.absolute(run_url)))
-        if any(status.st_uid != os.geteuid() for _, status in _stat_records(run)):
-            raise IdentityError(
-                "another account has written the records of this run",
-                where=str(run),
-                fix=f"add {TRUST_OPTION} (in Python: trust_run=True)",
-            )
-    confirm_run(run_url)
-
-
-def _is_trusted_in_advance() -> bool:
-    """Return whether the current command skips the question, for example because of ``--trust-run``."""
-    scope = _scope.get() or _Scope()
-    return scope.is_trusted
+def _has_consent(notice: str, scope: _Scope) -> bool:
+    """Return whether the user has agreed in advance, or agrees now at a terminal."""
+    return scope.is_trusted or (is_at_terminal() and _ask(notice))
 
 
 def confirm_remote_modules(run_url: str, modules: Sequence[str]) -> None:
@@ -196,8 +179,7 @@ def confirm_remote_modules(run_url: str, modules: Sequence[str]) -> None:
         f"runs as {user_name(os.geteuid())}: {', '.join(map(repr, modules))}"
     )
     print(notice, file=unfiltered(sys.stderr), flush=True)
-    scope = _scope.get() or _Scope()
-    if scope.is_trusted or (is_at_terminal() and _ask(notice)):
+    if _has_consent(notice, _scope.get() or _Scope()):
         return
     raise IdentityError(
         "you have not confirmed that you trust this run, so nothing was done",
