@@ -83,7 +83,7 @@ def test_evaluate_prints_scores_of_two_models_side_by_side_and_reuses_finished_j
     assert ranked.split() == ["same", "step"]
 
 
-def test_code_benchmark_without_sandbox_confinement_warns_or_fails_if_it_is_required(
+def test_code_benchmark_without_sandbox_confinement_fails_unless_an_isolation_is_named(
     hub, monkeypatch
 ) -> None:
     def run(self, isolation, program):
@@ -97,8 +97,8 @@ def test_code_benchmark_without_sandbox_confinement_warns_or_fails_if_it_is_requ
     publish_benchmark(hub, "humaneval", [row], [row])
     words = ["evaluate", "plain", "--tasks", "humaneval", "--allow-code", "--max-new-tokens", 2]
     words += ["--executor", "local"]
-    assert "To require full confinement, use --isolation confined" in " ".join(invoke(*words).stdout.split())
-    assert "cannot be run in the sandbox" in invoke(*words, "--isolation", "confined", code=1).stderr
+    assert "cannot be run in the sandbox" in invoke(*words, code=1).stderr
+    invoke(*words, "--isolation", "limits")
 
 
 def test_evaluate_scores_a_model_again_only_when_its_weights_change() -> None:
@@ -446,11 +446,11 @@ def test_metrics_command_outputs_the_union_of_the_columns_of_all_steps(monkeypat
 
 
 @pytest.mark.not_quick
-def test_perplexity_documents_may_be_named_like_splits_or_benchmarks(caplog) -> None:
+def test_perplexity_documents_may_be_named_like_splits_or_benchmarks() -> None:
     for name in ("notes/a/test.jsonl", "notes/b/test.jsonl", "notes/piqa-ideas.jsonl"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text('{"text": "Push it."}\n')
     words = ["evaluate", "plain", "--tasks", "perplexity,notes/", "--dry-run"]
-    assert "scored together" in invoke(*words).output + caplog.text
+    invoke(*words)
     Path("notes/other.jsonl").write_text('{"number": 1}\n')
     assert "notes/other.jsonl" in invoke(*words, code=1).stderr

@@ -296,7 +296,7 @@ else:
 
 
 @pytest.mark.skipif(os.getuid() != 0 or not shutil.which("setpriv"), reason="takes a right away from root")
-def test_sandbox_falls_back_to_weaker_isolation_unless_namespaces_are_required(
+def test_sandbox_falls_back_to_landlock_unless_namespaces_are_required(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     weak = tmp_path / "python"
@@ -305,6 +305,7 @@ def test_sandbox_falls_back_to_weaker_isolation_unless_namespaces_are_required(
     weak.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(weak))
     result = Sandbox(SandboxConfig(allow=True)).run("pass")
-    assert (result.outcome, result.isolation) == ("passed", best_without_namespaces())
+    expected = ("passed", "landlock") if find_landlock_abi() else ("refused", "namespaces")
+    assert (result.outcome, result.isolation) == expected
     result = Sandbox(SandboxConfig(allow=True, isolation="namespaces")).run("pass")
     assert (result.outcome, result.error) == ("refused", "[Errno 1] unshare: Operation not permitted")

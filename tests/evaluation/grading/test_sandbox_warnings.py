@@ -1,4 +1,4 @@
-"""The choice of an isolation on mocked nodes, and the warnings of its callers."""
+"""The choice of an isolation on mocked nodes, and what its callers do with a refusal."""
 
 import errno
 import os
@@ -11,8 +11,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import find
 from tokenmill.doctor.journal import RankRecord
 from tokenmill.doctor.node_checks import try_sandbox
-from tokenmill.errors import ConfigError
-from tokenmill.evaluation.analysis.scorecard import warnings_of
+from tokenmill.errors import ConfigError, JobError
 from tokenmill.evaluation.answer_records import score_problems
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
 from tokenmill.evaluation.grading import confinement, sandbox
@@ -54,7 +53,7 @@ def weak_node(errors):
 
 
 @pytest.mark.parametrize(
-    ("machine", "abi", "expected"),
+    ("machine", "abi", "strongest"),
     [
         ("aarch64", 1, "landlock"),
         ("ppc64le", 1, "landlock-only"),
@@ -62,15 +61,14 @@ def weak_node(errors):
         ("ppc64le", 0, "limits"),
     ],
 )
-def test_sandbox_picks_the_strongest_isolation_and_warns_once_if_it_is_not_confined(
-    weak_node, monkeypatch, caplog, machine, abi, expected
+def test_sandbox_uses_an_isolation_that_does_not_confine_only_if_it_is_named(
+    weak_node, monkeypatch, machine, abi, strongest
 ):
     monkeypatch.setattr(confinement, "find_landlock_abi", lambda: abi)
     monkeypatch.setattr(confinement, "find_machine", lambda: machine)
-    assert [Sandbox(ALLOWED).run("").isolation for _ in range(2)] == [expected] * 2
-    assert caplog.text.count("not confined") == (expected != "landlock")
-    strict = Sandbox(SandboxConfig(allow=True, isolation="confined"))
-    assert strict.run("").outcome == ("passed" if expected == "landlock" else "refused")
+    for config in (ALLOWED, SandboxConfig(allow=True, isolation="confined")):
+        assert Sandbox(config).run("").outcome == ("passed" if strongest == "landlock" else "refused")
+    assert Sandbox(SandboxConfig(allow=True, isolation=strongest)).run("").outcome == "passed"
 
 
 @pytest.mark.parametrize("number", [errno.EAGAIN, errno.ENOSPC, errno.EPERM])
@@ -88,17 +86,14 @@ def test_eagain_while_probing_the_sandbox_is_not_mistaken_for_missing_namespaces
     assert Sandbox(ALLOWED).find_isolation() == "namespaces"
 
 
-def test_evaluation_results_record_the_sandbox_isolation_and_warn_if_it_is_weak(weak_node):
+def test_evaluation_results_record_the_sandbox_isolation(weak_node):
     problem = Problem(id="1", task="code", prompt_version="", query="", answers=("pass",), judge="python")
     response = ModelResponse(texts=("pass",), num_tokens=1)
-    records = score_problems([problem], lambda _: iter([(0, response)]), GenerativeConfig(sandbox=ALLOWED))
+    named = SandboxConfig(allow=True, isolation="seccomp")
+    records = score_problems([problem], lambda _: iter([(0, response)]), GenerativeConfig(sandbox=named))
     header = {key: {} for key in ("code_version", "config", "model", "tokenizer")}
     results = summarise(header, list(records))
     assert results["tasks"]["code"]["isolation"] == ["seccomp"]
-    (warning,) = warnings_of({"model": results}, "command")
-    assert warning.endswith(
-        "delete the files of your account. To require full confinement, use --isolation confined"
-    )
 
 
 def run_program(config: GenerativeConfig, task: Task) -> None:
@@ -106,24 +101,22 @@ def run_program(config: GenerativeConfig, task: Task) -> None:
         Sandbox(config.sandbox).run("")
 
 
-def test_weak_sandbox_isolation_is_warned_about_on_stderr_and_in_the_report(weak_node, tmp_path, capsys):
+def test_sandbox_refusal_fails_the_job_even_if_the_caller_ignores_it(weak_node, tmp_path, capsys):
     job = f"entry: {__name__}.run_program, config: {{sandbox: {{allow: true}}}}, sharding: {{mode: whole}}"
     recipe = tmp_path / "recipe.yaml"
     recipe.write_text(f"name: a\njobs: {{tools: {{{job}}}}}")
-    tokenmill.run(recipe, tmp_path / "run", executor="local")
-    assert "--set jobs.tools.config.sandbox.isolation=confined" in capsys.readouterr().err
-    assert "programs are not confined" in (tmp_path / "run/report.html").read_text()
+    with pytest.raises(JobError, match="cannot be run in the sandbox"):
+        tokenmill.run(recipe, tmp_path / "run", executor="local")
+    assert "--set jobs.tools.config.sandbox.isolation" in capsys.readouterr().err
 
 
-def test_sandbox_refusal_is_logged_and_reported_even_if_the_caller_ignores_it(weak_node, tmp_path):
-    job = f"entry: {__name__}.run_program, sharding: {{mode: whole}}"
-    recipe = tmp_path / "recipe.yaml"
-    recipe.write_text(f"name: a\njobs: {{tools: {{{job}}}}}")
-    config = {"sandbox": {"allow": True, "isolation": "confined"}}
-    tokenmill.run(recipe, tmp_path / "run", {"jobs.tools.config": config}, executor="local")
-    [log] = tmp_path.glob("run/jobs/*/logs/*.log")
-    assert "refused to run a program: namespaces" in log.read_text()
-    assert "refused 1 of 1 programs" in (tmp_path / "run/report.html").read_text()
+def test_ignored_sandbox_refusal_is_noticed_before_the_end_of_the_job(weak_node):
+    with pytest.raises(ConfigError), sandbox.record_isolations():  # noqa: PT012 - the block raises at its end
+        sandbox.check_no_refusals()
+        Sandbox(ALLOWED).run("")
+        with pytest.raises(ConfigError, match="No space left"):
+            sandbox.check_no_refusals()
+    sandbox.check_no_refusals()
 
 
 def test_doctor_warns_about_the_node_with_weak_sandbox_isolation(weak_node):
@@ -133,4 +126,4 @@ def test_doctor_warns_about_the_node_with_weak_sandbox_isolation(weak_node):
     ]
     (finding,) = find(Evidence(world_size=2, records=records))
     assert finding.kind == "warning"
-    assert finding.text.startswith("rank 1 on node1: generated programs are not confined")
+    assert finding.text.startswith("rank 1 on node1: a program cannot be run in the sandbox")

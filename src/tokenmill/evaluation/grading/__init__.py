@@ -9,7 +9,7 @@ program_runs        runs a program against its tests, using ``program_driver`` i
 math_values         compares mathematical expressions, in the subprocess ``math_worker``
 sandbox             runs generated programs, under the process ``sandbox_supervisor``
 confinement         the sandbox's Landlock rights and seccomp filter
-sandbox_warnings    warns in plans and reports about what the sandbox does not isolate
+sandbox_warnings    tries a job's sandboxes when it is planned, and counts the programs that they run
 diagnosis           warns of answers that were cut off or could not be parsed
 """
 

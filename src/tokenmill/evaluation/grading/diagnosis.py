@@ -13,7 +13,6 @@ from typing import Any
 
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
-from tokenmill.evaluation.grading.sandbox import describe_gaps
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.endpoint.faults import check_refused_share
@@ -109,9 +108,8 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
     format, it is replaced with ``pass_at_1``, which compares values.
     """
     isolations = sorted({name for record in records for name in record.get("isolation", ())})
-    sandbox_warnings = describe_gaps(isolations)
     if not all("finish_reasons" in record for record in records):
-        return {"isolation": isolations, "warnings": sandbox_warnings} if isolations else {}
+        return {"isolation": isolations, "warnings": []} if isolations else {}
 
     fields: dict[str, Any] = {}
     metric = entry.get("metric", _BY_VALUE)
@@ -131,7 +129,6 @@ def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, A
 
     # Collect the warnings.
     warnings = [
-        *sandbox_warnings,
         *_cause_warnings(records, metric, len(finish_reasons)),
         *_missing_answer_warnings(records, len(finish_reasons)),
     ]

@@ -13,10 +13,13 @@ details::
     seccomp         open            closed    partly closed
     limits          open            open      open
 
-Each process chooses its isolation once, by trying an empty program, so that neither a later failure nor a
-generated program can weaken it. If root runs the sandbox, programs run as an unused user, and otherwise as
-you. Every isolation is only as safe as the kernel, so use a virtual machine for programs that may attack it.
-Memory and CPU time are limited per process, and the number of processes is limited too.
+By default only the first two are used, and a node with neither runs no program. The user must name a weaker
+one. Each process chooses its isolation once, by trying an empty program, so that neither a later failure nor
+a generated program can weaken it.
+
+If root runs the sandbox, programs run as an unused user, and otherwise as you. Every isolation is only as
+safe as the kernel, so use a virtual machine for programs that may attack it. Memory and CPU time are limited
+per process, and the number of processes is limited too.
 
 A program shares its interpreter with the tests that follow it. Exiting early does not pass them, but a
 program written to deceive them can. The sandbox is meant for programs like those of HumanEval (Chen et al.,
@@ -36,11 +39,11 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
@@ -52,16 +55,10 @@ Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "landlock", "landlock-only", "seccomp", "limits"]
 IsolationChoice = Literal["best", "confined", Isolation]
 
-GAPS = {
-    "landlock-only": "use the network, change the modes and times of your files, and on older kernels "
-    "truncate them and kill your processes",
-    "seccomp": "read, change and delete the files of your account",
-    "limits": "read, change and delete the files of your account, use the network and kill your processes",
-}
-"""The actions that each of the weaker isolations does not stop."""
-REFUSED = "refused"
+_CONFINING: tuple[Isolation, ...] = ("namespaces", "landlock")
+"""The isolations that close outside files, the network and outside processes, strongest first."""
+_REFUSED = "refused"
 """The key under which ``record_isolations`` counts the programs that did not run."""
-_CANDIDATES = {"best": get_args(Isolation), "confined": ("namespaces", "landlock")}
 _UNAVAILABLE = (
     *(errno.EPERM, errno.EACCES, errno.EROFS),  # forbidden by the site or the container
     *(errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.ENODEV, errno.ENOENT),  # not in this kernel
@@ -81,6 +78,8 @@ _chosen: dict[tuple[str, str], Isolation] = {}
 """The isolation that this process has chosen, by Python interpreter and ``isolation`` option."""
 _recordings: dict[int, Counter[str]] = {}
 """The counters of the active ``record_isolations`` blocks."""
+_last_refusal: "list[ProgramResult]" = []
+"""The result of the last program that was refused, if any."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,8 +95,8 @@ class SandboxConfig:
     isolation: IsolationChoice = "best"
     """The kernel isolation under which programs run.
 
-    ``best`` takes the strongest that the node supports, and warns if it leaves files or the network open.
-    ``confined`` refuses to run in that case. Any other value selects exactly that isolation.
+    ``best`` and ``confined`` take the strongest that the node supports, and refuse to run if it would leave
+    files or the network open. Any other value selects exactly that isolation.
     """
     cpu_seconds: int = 5
     """CPU time limit of a program. Unlike wall time, it does not depend on the machine's load."""
@@ -192,7 +191,7 @@ class Sandbox:
     def is_confined(self) -> bool:
         """Return whether programs can run here without access to outside files and to the network."""
         try:
-            return self.find_isolation() not in GAPS
+            return self.find_isolation() in _CONFINING
         except ConfigError:
             return False
 
@@ -208,15 +207,16 @@ class Sandbox:
         """
         self.check_allowed()
         results = self._run_all(programs)
+        refusals = [result for result in results if result.outcome == "refused"]
         with _lock:
             for counts in _recordings.values():
                 counts.update(
-                    REFUSED if result.outcome == "refused" else result.isolation for result in results
+                    _REFUSED if result.outcome == "refused" else result.isolation for result in results
                 )
-        for result in results:
-            # Log refusals, because a user's tool may treat one like the output of a program.
-            if result.outcome == "refused":
-                _warn_once(f"the sandbox refused to run a program: {result.error}")
+            if refusals:
+                _last_refusal[:] = refusals[-1:]
+        for refusal in refusals:
+            _warn_once(f"the sandbox refused to run a program: {refusal.error}")
         return results
 
     def _run_all(self, programs: Sequence[str]) -> list[ProgramResult]:
@@ -229,8 +229,6 @@ class Sandbox:
             isolation = trial.isolation
         else:
             isolation = requested
-        for text in describe_gaps([isolation]):
-            _warn_once(text)
         with ThreadPoolExecutor(self._config.num_workers) as pool:
             return list(pool.map(functools.partial(self._run, isolation), programs))
 
@@ -243,7 +241,7 @@ class Sandbox:
         key = (sys.executable, requested)
         # With the default limits, the choice depends on the node alone.
         trial_sandbox = Sandbox(SandboxConfig(allow=True, environment=self._config.environment))
-        candidates: Sequence[Any] = _CANDIDATES.get(requested, (requested,))
+        candidates: Sequence[Any] = _CONFINING if requested in ("best", "confined") else (requested,)
         reasons = []
         with _lock:
             if key in _chosen:
@@ -331,19 +329,10 @@ def refusal_error(result: ProgramResult) -> ConfigError:
         "a program cannot be run in the sandbox",
         where="sandbox",
         got=result.error,
-        fix="use nodes with user namespaces or Landlock (tokenmill doctor shows them), or set isolation to "
-        "best or to a weaker isolation from docs/reference/security.md; if you run as root, install Python "
-        "where every user can start it",
+        fix="use nodes with user namespaces or Landlock (tokenmill doctor shows them), or let programs "
+        "reach your files with --isolation seccomp (in a config: sandbox.isolation); if you run as root, "
+        "install Python where every user can start it",
     )
-
-
-def describe_gaps(isolations: Iterable[str], option: str = "sandbox.isolation=confined") -> list[str]:
-    """Return a warning for each of ``isolations`` that does not fully confine programs."""
-    return [
-        f"generated programs are not confined: with the sandbox's isolation {name} they can {GAPS[name]}. "
-        f"To require full confinement, use {option}"
-        for name in sorted(GAPS.keys() & isolations)
-    ]
 
 
 @functools.cache
@@ -353,7 +342,11 @@ def _warn_once(text: str) -> None:
 
 @contextlib.contextmanager
 def record_isolations() -> Iterator[Counter[str]]:
-    """Count the programs that any sandbox of this process runs within the block, by isolation."""
+    """Count the programs that any sandbox of this process runs within the block, by isolation.
+
+    Raises:
+        ConfigError: the sandbox has refused a program, and the block has ignored that.
+    """
     counts = Counter[str]()
     with _lock:
         _recordings[id(counts)] = counts
@@ -362,6 +355,19 @@ def record_isolations() -> Iterator[Counter[str]]:
     finally:
         with _lock:
             del _recordings[id(counts)]
+    if counts[_REFUSED]:
+        raise refusal_error(_last_refusal[0])
+
+
+def check_no_refusals() -> None:
+    """Raise ``ConfigError`` if the sandbox has refused a program within an active ``record_isolations``.
+
+    A user's tool or reward may treat a refusal like the output of a program. A training calls this before it
+    learns from such rewards.
+    """
+    with _lock:
+        if any(counts[_REFUSED] for counts in _recordings.values()):
+            raise refusal_error(_last_refusal[0])
 
 
 @contextlib.contextmanager
