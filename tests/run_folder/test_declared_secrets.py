@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from tokenmill import cli, recipes
 from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.cli.serve import _key_of
+from tokenmill.errors import ConfigError
 from tokenmill.operations import notify
 from tokenmill.run_folder.secrets.declared import build_redactor, describe_webhooks
 from tokenmill.ui.catalog import RunCatalog
@@ -93,7 +94,7 @@ def test_token_of_signed_input_url_is_stored_only_in_files_that_tasks_need(tmp_p
     outputs = [
         invoke(name, recipe, "--run-dir", run, "--executor", "local").output for name in ("plan", "run")
     ]
-    assert "chmod 700" in outputs[1]
+    assert not run.stat().st_mode & 0o077
     outputs += [invoke(name, run, "work/0").output for name in ("logs", "explain")]
     outputs += [invoke(name, run).output for name in ("status", "report", "inspect")]
     for view in ("jobs", "data", "results", "logs"):
@@ -148,3 +149,12 @@ def test_serve_warns_when_key_file_is_readable_by_other_users(tmp_path, capsys, 
     path.chmod(mode)
     assert _key_of(str(path)) == "sesame"
     assert (f"chmod 600 {path}" in capsys.readouterr().err) == (mode != 0o600)
+
+
+def test_serve_refuses_own_key_file_that_every_account_can_reach_and_read(tmp_path, monkeypatch):
+    path = tmp_path / "key"
+    path.write_text("sesame")
+    path.chmod(0o644)
+    monkeypatch.setattr(Path, "parents", ())  # no private folder is above it
+    with pytest.raises(ConfigError, match="chmod 600"):
+        _key_of(str(path))

@@ -138,17 +138,23 @@ class LongRun:
 
     def start(self, *options: str) -> None:
         """Type the command that starts the run; raises StuckError if it fails."""
+        self._share_folder()
         result = self.tokenmill("login", "user1", *self._run_words(), "--controller", "job", *options)
         if result.returncode:
             raise StuckError(f"tokenmill run failed:\n{result.stdout}{result.stderr}")
 
     def start_in_terminal(self, host: str, *options: str) -> None:
         """Type the command with its default, a driver that stays on the login host and ends with it."""
+        self._share_folder()
         words = ["env", f"PYTHONPATH={HOME}/src", "tokenmill", *self._run_words(), *options]
         with self.hosts.outside(f"{HOME}/terminal.log").open("wb") as log:
             command = [*self.hosts.enter(host, "user1"), *words]
             subprocess.Popen(command, env={"PATH": "/usr/bin:/bin"}, stdout=log, stderr=log)
         self.wait_for("a first submission", self.hosts.queue, is_queued=False)
+
+    def _share_folder(self) -> None:
+        """Create the run folder so that user2 can read the run's status."""
+        self.hosts.on("login", "mkdir", "-p", "-m", "2750", self.url, user="user1")
 
     def _run_words(self) -> list[str]:
         words = ["run", "recipe.yaml", "--run-dir", self.url, "--executor", "slurm", "--site", "site.yaml"]

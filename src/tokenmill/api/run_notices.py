@@ -3,13 +3,11 @@
 ``api.driving`` calls most of these functions in turn. They print to stderr.
 """
 
-import os
 import shlex
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict
 
-from tokenmill import storage
 from tokenmill.api.options import (
     Output,
     stdout_to_stderr,
@@ -25,7 +23,6 @@ from tokenmill.inputs.task_limit import describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.secrets.declared import find_signed_inputs
 
 __all__: list[str] = []
 
@@ -78,19 +75,6 @@ def warn_of_fabric_settings(recipe: Recipe, run_dir: str, executor: Executor) ->
             recipe, site_of(executor), counter.count_nodes, is_queued=executor.queues
         )
     fabric_settings.warn_of_lost(run_dir, site_of(executor))
-
-
-def warn_of_signed_inputs(recipe: Recipe, run_dir: str) -> None:
-    """Warn if an input URL contains a secret, unless only the owner can access the run folder."""
-    names = find_signed_inputs(recipe)
-    if not names or (os.path.isdir(run_dir) and not os.stat(run_dir).st_mode & 0o077):
-        return
-    fix = f"; to keep others out: chmod 700 {shlex.quote(run_dir)}" if storage.is_local(run_dir) else ""
-    print(
-        f"warning: a URL of the input {', '.join(names)} holds a secret. Logs and reports hide it, but tasks "
-        f"read it from the run's records{fix}",
-        file=sys.stderr,
-    )
 
 
 def print_stops(recipe: Recipe, run_dir: str) -> None:

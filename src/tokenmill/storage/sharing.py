@@ -1,9 +1,18 @@
-"""Set file permissions so that a Unix group can share a run folder.
+"""Set the permissions in a run folder: private by default, or shared with a Unix group.
 
-Files are replaced and never edited in place, so a colleague needs to write to every folder and to read every
-file. ``share`` leaves a marker file in a folder that its group may write to. Below a marked folder,
-``make_folders`` and ``share_file`` grant those permissions whatever the umask is. Elsewhere the umask
-applies.
+A run's records, pickles and logs may hold a secret, such as a signed URL or the output of a script. So
+``share`` creates a run folder with mode 0700. The user may have made the folder, so it also leaves a marker
+file, below which ``choose_mode`` and ``make_folders`` close everything to other accounts, except the results
+of jobs. Those follow the umask.
+
+A run folder is open to its group if the group may write to it, or may enter it and it has the setgid bit::
+
+    mkdir RUN            0755    records 0600    results 0644
+    mkdir -m 2750 RUN    2750    records 0640    results 0644
+
+Files are replaced and never edited in place, so a colleague who continues a run needs to write to every
+folder and to read every file. ``share`` leaves a second marker in a folder that its group may write to. Below
+that marker, ``make_folders`` and ``share_file`` grant those permissions whatever the umask is.
 """
 
 import contextlib
@@ -15,10 +24,11 @@ import shlex
 import stat
 
 from tokenmill.storage import lookup
-from tokenmill.storage.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
+from tokenmill.storage.names import JOB_YAML, OBJECTS, PICKLES, RECORD_JSON, RUN_JSON
 
 __all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
 
+_RUN_MARKER_FILE = ".private-records"
 _MARKER_FILE = ".shared-with-group"
 _FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID
 _CODE_RECORD_PATH = re.compile(
@@ -27,6 +37,12 @@ _CODE_RECORD_PATH = re.compile(
     r"(placement|telling|command)\.json|(code|code/site|container|sources)/[^/]+)$"
 )
 """Matches the paths of a run's files that hold or name code to execute."""
+_RESULT_PATH = re.compile(rf"jobs(/[^/]+(/(data|progress)(/.+)?)?)?|(latest|{OBJECTS})(/.+)?")
+"""Matches a run's results and the folders that lead to them, relative to the run folder."""
+_MAP_RESULT_PATH = re.compile(r"jobs/[^/]+/(data/results/.+\.bin|progress/mapped(/.+)?)")
+"""Matches the results of a map, which are pickles with captured output."""
+_runs_by_folder: dict[str, str] = {}
+"""The run folder around each folder that this process has written to, to save lookups."""
 
 
 def choose_mode(path: str) -> int:
@@ -35,7 +51,42 @@ def choose_mode(path: str) -> int:
     A record that names code to execute is writable only by its owner. Colleagues can replace it but not edit
     it, so its owner is its author. ``executors.control.trust`` relies on this.
     """
-    return 0o644 if _CODE_RECORD_PATH.search(path) else 0o666
+    mode = 0o644 if _CODE_RECORD_PATH.search(path) else 0o666
+    return mode & _find_allowed_bits(path)
+
+
+def _find_allowed_bits(path: str) -> int:
+    """Return the permission bits that a new file or folder may have, which are fewer in a run's records."""
+    path = os.path.abspath(path)
+    run = _find_run(os.path.dirname(path))
+    if not run:
+        return 0o777
+    path_in_run = path[len(run) + 1 :]
+    if _RESULT_PATH.fullmatch(path_in_run) and not _MAP_RESULT_PATH.fullmatch(path_in_run):
+        return 0o777
+    try:
+        mode = os.stat(run).st_mode
+    except FileNotFoundError:  # the run was deleted
+        return 0o700
+    return 0o770 if _is_group_folder(mode) or _is_open_to_group(mode) else 0o700
+
+
+def _find_run(folder: str) -> str:
+    """Return the nearest run folder at or above an absolute path, or "" if there is none."""
+    if folder in _runs_by_folder:
+        return _runs_by_folder[folder]
+    candidate = folder
+    while candidate != os.path.dirname(candidate):
+        if os.path.lexists(os.path.join(candidate, _RUN_MARKER_FILE)):
+            _runs_by_folder[folder] = candidate
+            return candidate
+        candidate = os.path.dirname(candidate)
+    return ""
+
+
+def _is_group_folder(mode: int) -> bool:
+    """Return whether a folder was set up for its group, with the setgid bit. No umask gives that bit."""
+    return bool(mode & stat.S_ISGID and mode & stat.S_IXGRP)
 
 
 def _is_open_to_group(mode: int) -> bool:
@@ -47,17 +98,31 @@ def _is_open_to_group(mode: int) -> bool:
 
 
 def share(folder: str) -> None:
-    """Create a folder, and mark it as shared if its group may write to it.
+    """Create a run folder and mark it as one. Also mark it as shared if its group may write to it.
 
-    New files in a marked folder inherit its group, through the setgid bit.
+    A new folder is private, unless its parent was set up for a group. New files in a shared folder inherit
+    its group, through the setgid bit.
     """
+    folder = os.path.abspath(folder)
+    parent = os.path.dirname(folder)
+    make_folders(parent)
+    if not _is_group_folder(os.stat(parent).st_mode) and not _is_shared(parent):
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(folder, 0o700)
     make_folders(folder)
+    _mark(folder, _RUN_MARKER_FILE)
     mode = os.stat(folder).st_mode
     if not _is_open_to_group(mode) or lookup.exists(os.path.join(folder, _MARKER_FILE)):
         return
     with contextlib.suppress(OSError):  # only the owner may chmod, and not on every file system
         os.chmod(folder, stat.S_IMODE(mode) | stat.S_ISGID)
-    os.close(os.open(os.path.join(folder, _MARKER_FILE), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666))
+    _mark(folder, _MARKER_FILE)
+
+
+def _mark(folder: str, name: str) -> None:
+    """Create an empty marker file in a folder, unless it exists."""
+    with contextlib.suppress(FileExistsError):
+        os.close(os.open(os.path.join(folder, name), os.O_RDONLY | os.O_CREAT | os.O_EXCL, 0o644))
 
 
 def is_shared_with_team(folder: str) -> bool:
@@ -100,7 +165,7 @@ def make_folders(folder: str) -> None:
     make_folders(parent)
     is_shared = _is_shared(parent)
     try:
-        os.mkdir(folder)
+        os.mkdir(folder, _find_allowed_bits(folder))
     except FileExistsError:  # another task was first, and may not have changed the mode yet
         lookup.refresh(folder)
     if is_shared:

@@ -9,10 +9,10 @@ from tools.faults.accounts.lab import FIRST, HOME, ON_SLURM, SCRATCH, SERVE_JOB,
 from tools.lib.hosts import ACCOUNTS
 
 _FOLDERS = {
-    "made with umask 022": "umask 022",
-    "made with umask 002": "umask 002",
-    "made with umask 077": "umask 077",
-    "`mkdir -m 700`, with any umask": "umask 000; mkdir -m 700 {run}",
+    "made by tokenmill, with umask 022": "umask 022",
+    "made by tokenmill, with umask 002": "umask 002",
+    "`mkdir -m 755`, with umask 022": "umask 022; mkdir -m 755 {run}",
+    "`mkdir -m 2750`, with umask 022": "umask 022; mkdir -m 2750 {run}",
     "`mkdir -m 2775`, with umask 022": "umask 022; mkdir -m 2775 {run}",
     "`mkdir -m 2775`, with umask 077": "umask 077; mkdir -m 2775 {run}",
 }
@@ -70,8 +70,15 @@ def try_files(lab: Lab) -> Findings:
         files = _list_files(lab, run)
         readable = lab.probe("login", "read", *files)
         leaks = [path for path in readable if secret.encode() in _content(lab.hosts.outside(path))]
-        changeable = lab.probe("login", "change", *files)
-        found[name] = [_describe(readable, files), _describe(changeable, files), " ".join(leaks) or "no"]
+        # Results follow the umask.
+        records = [path for path in files if "/data/" not in path]
+        readable_records = [path for path in readable if path in records]
+        changeable = lab.probe("login", "change", *records)
+        found[name] = [
+            _describe(readable_records, records),
+            _describe(changeable, records),
+            " ".join(leaks) or "no",
+        ]
     lab.shell(f"chmod 600 mine/work.py; {command} --run-dir {SCRATCH}/private")
     return found | _try_private_files(lab)
 

@@ -25,6 +25,7 @@ import re
 import shlex
 import stat
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any, TextIO
 from urllib.parse import quote, unquote
 
@@ -318,15 +319,23 @@ def known_values(files: Mapping[str, str]) -> list[str]:
 
 
 def exposure_warning(path: str, what: str) -> str:
-    """Return a warning if other users can read a key file, or else an empty string.
+    """Return a warning if a key file's mode is wider than 0600, or else an empty string.
 
-    This is for files that a team may share on purpose. For files under ``secrets``, the same check is an
+    This is for files that a team may share on purpose. For files under ``secrets``, any wider mode is an
     error.
+
+    Raises:
+        ConfigError: the file is this user's, and every account can read it.
     """
+    if not os.path.isfile(path):
+        return ""
+    status = os.stat(path)
     try:
-        if os.path.isfile(path):
-            _check_mode(stat.S_IMODE(os.stat(path).st_mode), path, f"{what}, {path}")
+        _check_mode(stat.S_IMODE(status.st_mode), path, f"{what}, {path}")
     except ConfigError as error:
+        is_reachable = all(folder.stat().st_mode & stat.S_IXOTH for folder in Path(path).resolve().parents)
+        if status.st_uid == os.geteuid() and status.st_mode & stat.S_IROTH and is_reachable:
+            raise
         return str(error)
     return ""
 

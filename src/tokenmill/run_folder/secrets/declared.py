@@ -128,15 +128,6 @@ def webhook_secrets(url: str) -> list[str]:
     return [url, *parts, *_bare_values(_secret_pairs(url)), *secrets.secret_values({"url": url})]
 
 
-def find_signed_inputs(recipe: "Recipe") -> list[str]:
-    """Return the names of the inputs whose URLs have a password or a signature."""
-    return [
-        name
-        for name, urls in recipe.inputs.items()
-        if any(secrets.secret_values({"url": url}) or _bare_values(_secret_pairs(url)) for url in urls)
-    ]
-
-
 def _read_webhook(target: str) -> str:
     """Return the URL of a notification target, or "" if it is not a webhook or cannot be read here."""
     kind, _, location = target.partition(":")
