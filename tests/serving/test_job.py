@@ -82,16 +82,15 @@ def test_serve_dry_run_downloads_and_writes_nothing(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.not_quick
-def test_serve_on_slurm_reports_that_loopback_host_option_cannot_apply(tmp_path, monkeypatch):
+def test_serve_on_slurm_refuses_loopback_host_option(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     submitted = []
     monkeypatch.setattr("tokenmill.cli.serve.submit", lambda words, *_: submitted.append(words))
     words = ["serve", "model", "--site", "example", "--dry-run"]
     assert "--host" not in CliRunner().invoke(app, words).output
-    said = CliRunner().invoke(app, [*words, "--host", "127.0.0.1", "--port", "8000"]).output
-    assert "--host 127.0.0.1 has no effect" in said
+    CliRunner().invoke(app, [*words, "--port", "8000"])
     monkeypatch.setattr("tokenmill.cli.serve._download_for_nodes", lambda *_: pytest.fail("a download"))
-    assert "remove --host" in CliRunner().invoke(app, [*words[:-1], "--host", "::1"]).output
+    assert "remove --host" in CliRunner().invoke(app, [*words[:-1], "--host", "127.0.0.1"]).output
     everywhere = ["--host", "0.0.0.0"]
     CliRunner().invoke(app, [*words, *everywhere])
     assert submitted == [["model"], ["model", "--port", "8000"], ["model", *everywhere]]

@@ -23,7 +23,7 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument, NoTrainedPromptOption, TemplateOption, importing_engine
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
-from tokenmill.cli.serve_job import JobOptions, arguments_of, submit
+from tokenmill.cli.serve_job import JobOptions, arguments_of, submit, uses_gpus
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.trained_prompt import PromptChoice, read_model_defaults
@@ -185,6 +185,9 @@ def serve(
     is_job = job_options.check()
     _check_typed_key(server_options, is_job=is_job)
     if is_job:
+        resources.check_site(
+            job_options.placement, has_gpus=uses_gpus(model_options.tp, model_options.device)
+        )
         _serve_as_job(model, server_options, model_options, job_options, output)
         return
 
@@ -281,7 +284,7 @@ def _serve_as_job(
     job_options: JobOptions,
     output: Output,
 ) -> None:
-    server_options = _check_job_host(server_options)
+    _check_job_host(server_options)
     _print_run_origin(model, server_options.choose_prompt(), output)
     if not job_options.dry_run:
         _download_for_nodes(model, model_options, output)
@@ -289,14 +292,12 @@ def _serve_as_job(
     submit(words, job_options.for_ranks(model_options.tp, model_options.device), output)
 
 
-def _check_job_host(options: ServerOptions) -> ServerOptions:
-    """Check ``--host`` for a SLURM job, and return the options to submit.
+def _check_job_host(options: ServerOptions) -> None:
+    """Refuse a ``--host`` that a SLURM job cannot obey.
 
     A job must listen on all addresses, because its health check and its clients reach it at different ones.
     """
-    if options.host in (None, "", "0.0.0.0"):  # noqa: S104 - a job requires a key
-        return options
-    if options.host != _HOST:  # earlier releases accepted 127.0.0.1, so that only gets a warning
+    if options.host not in (None, "", "0.0.0.0"):  # noqa: S104 - a job requires a key
         raise ConfigError(
             "a server in a SLURM job must listen on all IPv4 addresses",
             where="--host",
@@ -304,12 +305,6 @@ def _check_job_host(options: ServerOptions) -> ServerOptions:
             got=str(options.host),
             fix="remove --host; the API key protects the server",
         )
-    print(
-        f"warning: --host {_HOST} has no effect on a job, which must be reachable from other hosts. "
-        "It listens on all addresses, and requires its API key.",
-        file=sys.stderr,
-    )
-    return replace(options, host=None)
 
 
 def _announce(service: "Service", options: ServerOptions, host: str, port: int) -> None:
@@ -404,7 +399,10 @@ def _run(service: "Service", app: "FastAPI", listening: socket.socket, log_level
     """
     import uvicorn
 
-    config = uvicorn.Config(app, log_level=log_level, timeout_graceful_shutdown=_GRACE_SECONDS)
+    # The guard identifies a client by its real address, which X-Forwarded-For would replace.
+    config = uvicorn.Config(
+        app, log_level=log_level, proxy_headers=False, timeout_graceful_shutdown=_GRACE_SECONDS
+    )
     server = uvicorn.Server(config)
 
     def exit_now() -> None:

@@ -78,14 +78,18 @@ class JobOptions(SbatchOptions):
 
     def for_ranks(self, tp: int, device: str) -> "JobOptions":
         """Return the options with the resources for ``tp`` ranks in one task. ``--set`` overrides them."""
-        uses_gpus = device.startswith("cuda") or (tp > 1 and device != "cpu")
-        resources = {"gpus": tp} if uses_gpus else {}
+        resources = {"gpus": tp} if uses_gpus(tp, device) else {}
         if tp > 1:
             resources |= {"cpus": tp + 2, "memory_bytes": tp * _RANK_BYTES}
         resource_overrides = [
             Override.from_value(f"jobs.serve.resources.{name}", value) for name, value in resources.items()
         ]
         return replace(self, overrides=[*resource_overrides, *(self.overrides or ())])
+
+
+def uses_gpus(tp: int, device: str) -> bool:
+    """Return whether a server job with ``tp`` ranks on this device requests GPUs."""
+    return device.startswith("cuda") or (tp > 1 and device != "cpu")
 
 
 def arguments_of(options: Any) -> list[str]:

@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError, EndpointError, TokenmillError
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
 from tokenmill.serving import openai_api, page, text_generation, tokenization
 from tokenmill.serving.guard import RequestGuard
+from tokenmill.serving.peers import can_identify_peers
 from tokenmill.serving.protocol import PLAIN_ERRORS, error_response
 from tokenmill.serving.service import OverloadedError, Service
 from tokenmill.tokens.chat.defaults import PromptDefaults
@@ -29,10 +30,10 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 
 def check_address(host: str, key: str) -> None:
-    """Require an API key unless the server listens on loopback only.
+    """Require an API key unless the server listens on loopback only, and can tell who connects.
 
     Raises:
-        ConfigError: the host is not a loopback address, and there is no key.
+        ConfigError: there is no key, and other accounts could use the server.
     """
     if host not in LOOPBACK and not key:
         raise ConfigError(
@@ -40,6 +41,11 @@ def check_address(host: str, key: str) -> None:
             where="--host",
             expected=f"{LOOPBACK[0]}, or a key",
             got=host,
+            fix="--api-key-file FILE, which is created if it does not exist",
+        )
+    if not key and not can_identify_peers():
+        raise ConfigError(
+            "a server needs an API key on this system, which cannot tell your requests from other accounts'",
             fix="--api-key-file FILE, which is created if it does not exist",
         )
 
@@ -58,7 +64,8 @@ def make_app(
 
     Args:
         service: runs the model for all requests.
-        key: the API key that clients must send as ``Authorization: Bearer KEY``. If empty, none is needed.
+        key: the API key that clients must send as ``Authorization: Bearer KEY``. If empty, only this
+            process's account is answered. The web server must then ignore the header ``X-Forwarded-For``.
         template_options: the defaults of ``chat_template_kwargs``.
         allowed_hosts: the host names, besides localhost, that a server without a key answers to.
         allowed_origins: the origins whose web pages may call the server (CORS).

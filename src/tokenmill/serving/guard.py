@@ -3,7 +3,7 @@
 ``app`` installs ``RequestGuard`` as middleware. A *slot* is one of the limited places for concurrent
 requests. A request passes these steps::
 
-    Host, key, headers ──▶ body, within its limits ──▶ slot ──▶ parsing ──▶ handler ──▶ slot freed
+    key or account, Host ──▶ body, within its limits ──▶ slot ──▶ parsing ──▶ handler ──▶ slot freed
 
 A handler is cancelled when its client disconnects. However it ends, the sequences that it is generating end
 with it.
@@ -18,6 +18,7 @@ import hmac
 import ipaddress
 import json
 import logging
+import os
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from tokenmill.serving.peers import find_peer_uid
 from tokenmill.serving.service import LARGE_BODY_BYTES, OverloadedError, Service
 
 __all__ = [
@@ -67,7 +69,8 @@ class RequestGuard:
     Args:
         app: the application with the handlers.
         service: owns the slots for concurrent requests.
-        key: the API key. Without one, only requests addressed to this machine's own names are answered.
+        key: the API key. Without one, a request must come from this process's account, and be addressed to
+            one of this machine's own names.
         hosts: further host names to answer to. ``*`` allows all.
         refusal: builds the error response from a path, a status and a message.
     """
@@ -120,6 +123,8 @@ class RequestGuard:
         """Check a request, read its body within the limits, and run its handler while holding a slot."""
         headers = Headers(scope=scope)
         self._check_access(scope, headers)
+        if not self._key and scope.get("client"):  # a caller in this process has no address
+            await _check_account(scope)
         if scope["method"] != "POST":
             await self._app(scope, exchange.receive, exchange.send)
             return
@@ -293,6 +298,17 @@ def _count_values(body: bytes) -> int:
             f"limits are {MAX_BODY_VALUES:,} and {MAX_BODY_CONTAINERS:,}: split it into smaller requests",
         )
     return num_values
+
+
+async def _check_account(scope: Scope) -> None:
+    """Raise ``HTTPException`` unless the client runs under this process's account."""
+    uid = await asyncio.to_thread(find_peer_uid, scope["client"], scope["server"])
+    if uid != os.geteuid():
+        raise HTTPException(
+            403,
+            "a server without an API key answers only the account that has started it: "
+            "start it with --api-key-file FILE, and give the key to the other accounts",
+        )
 
 
 def _check_headers(headers: Headers) -> None:

@@ -23,6 +23,7 @@ from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.api.responses import ResponseEvents, ResponsesRequest
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults, read_sampling_defaults
 from tokenmill.inference.generation.sequences import TokenScore
+from tokenmill.inference.pinned_models import fingerprint_model
 from tokenmill.serving import tgi_chat
 from tokenmill.serving.protocol import (
     OPENAI_ERRORS,
@@ -201,6 +202,10 @@ def routes(
         model_card["sampling_defaults"] = dict(defaults.values)
     if trained_prompt:
         model_card["trained_prompt"] = True
+    # `tokenmill evaluate --endpoint` learns from this whether its stored scores are those of this model.
+    fingerprint = fingerprint_model(service.model, dict(template_options), defaults.values, trained_prompt)
+    if fingerprint:
+        model_card["fingerprint"] = fingerprint
     model = ApiModel(
         name=name,
         tokenizer=service.model.tokenizer,

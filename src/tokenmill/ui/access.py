@@ -2,9 +2,13 @@
 
 Listening on the loopback interface is not enough: every user of a login node can reach it, and so can any
 page in the user's browser. Each request therefore needs the token that ``tokenmill ui`` prints in its URL.
-The token is then stored as a cookie, so that the URLs of views can be shared without it.
+A cookie then stands for the token, so that the URLs of views can be shared without it. A browser sends its
+cookies to every port of a host, where another account may listen. So on Linux a cookie is valid only for
+connections of the account that has received it.
 """
 
+import asyncio
+import hmac
 import re
 import secrets
 from collections.abc import Awaitable, Callable
@@ -14,6 +18,7 @@ from fastapi.responses import HTMLResponse, PlainTextResponse, Response
 
 from tokenmill.html.markup import Html
 from tokenmill.html.page import full_page
+from tokenmill.serving.peers import find_peer_uid
 
 __all__: list[str] = []
 
@@ -67,13 +72,16 @@ class Admission:
         if is_foreign and request.scope["path"] != "/":
             return PlainTextResponse("Requests from other web pages are not allowed.", 403)
         cookie_name = f"tokenmill-ui-{host[2] or 80}"  # a browser keeps one set of cookies for all ports
-        has_token_in_url = self._is_token(request.query_params.get("token", ""))
-        if not (has_token_in_url or self._is_token(request.cookies.get(cookie_name, ""))):
+        uid = await asyncio.to_thread(find_peer_uid, request.scope["client"], request.scope["server"])
+        cookie = hmac.new(self._token.encode(), str(uid).encode(), "sha256").hexdigest()
+        has_token_in_url = _is_same(request.query_params.get("token", ""), self._token)
+        if not (has_token_in_url or _is_same(request.cookies.get(cookie_name, ""), cookie)):
             return HTMLResponse(_TOKEN_PAGE, 401)
         response = await answer(request)
         if has_token_in_url:
-            response.set_cookie(cookie_name, self._token, httponly=True, samesite="lax")
+            response.set_cookie(cookie_name, cookie, httponly=True, samesite="lax")
         return response
 
-    def _is_token(self, text: str) -> bool:
-        return secrets.compare_digest(text.strip().encode(errors="replace"), self._token.encode())
+
+def _is_same(text: str, secret: str) -> bool:
+    return secrets.compare_digest(text.strip().encode(errors="replace"), secret.encode())
