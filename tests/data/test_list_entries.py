@@ -10,7 +10,8 @@ from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
 from tokenmill.data.filters.toxic_words import ToxicWords, ToxicWordsConfig
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.list_entries import normalize_entry
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists
 from tokenmill.operations.results import print_results
 
 SITES = [
@@ -110,22 +111,32 @@ jobs:
 
 @pytest.mark.not_quick
 def test_filter_that_could_check_no_document_warns_once_per_job(tmp_path, capsys):
-    report = run_two_shards(tmp_path, {})
+    report = run_two_shards(tmp_path, {"url": "https://c.test/"})
     capsys.readouterr()
     print_results(report)
     printed = " ".join(capsys.readouterr().out.split())
-    for block in ("code_licence", "url", "decontaminate"):
+    for block in ("code_licence", "decontaminate"):
         warning = f"The block {block} had nothing to judge, and kept 2 documents"
         assert printed.count(warning) == 1
         assert warning in (tmp_path / "run/report.html").read_text()
 
 
+def test_blocklist_that_could_check_no_document_fails_the_run_unless_it_is_the_placeholder():
+    def check(*entries):
+        counters = {"url/documents_in": 2, "url/unjudged/no_url": 2}
+        counters |= {f"url/domains/{entry}/entry_hits": 0 for entry in entries}
+        refuse_unchecked_blocklists({"jobs": [{"name": "filter", "counters": counters}]})
+
+    check("example.com", "example.net", "example.org")
+    with pytest.raises(InputError, match="url_key=NAME"):
+        check("a.test")
+
+
 @pytest.mark.not_quick
-def test_filter_that_could_check_only_some_documents_gives_a_note_not_a_warning(tmp_path, capsys):
+def test_filter_that_could_check_only_some_documents_says_how_many_it_kept_unchecked(tmp_path, capsys):
     report = run_two_shards(tmp_path, {"license": "MIT", "url": "https://a.test/dropped/x/1"})
     rows = {figure["title"]: figure.get("rows") for figure in report["jobs"][0]["figures"]}
-    assert not any(title.startswith("Warnings") for title in rows)
-    assert "kept 1 of 2 documents" in rows["Unchecked documents in filter"][0][0]
+    assert "kept 1 of 2 documents" in rows["Warnings of filter about unchecked documents"][0][0]
     assert rows["Blocklist hits in filter"] == [["b.test/y", "urls", 0], ["a.test/dropped/x", "urls", 1]]
     entry = "b.test/" + "long-" * 50 + "?from=mail"
     rows["Blocklist hits in filter"][0][0] = entry

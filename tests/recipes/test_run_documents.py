@@ -1,6 +1,7 @@
-"""A run folder as a documents input, and the warning about reading documents not yet cleaned."""
+"""A run folder as a documents input, and the refusal to tokenize or publish documents not yet cleaned."""
 
 import json
+import re
 
 import pytest
 
@@ -105,31 +106,51 @@ def test_run_folder_is_refused_for_input_that_does_not_take_documents(run):
     "early",
     [":read.documents", ":read.documents#first=1", "/latest/read/documents", "/jobs/read-*/data/documents/*"],
 )
-def test_reading_run_output_from_before_pii_removal_logs_warning(run, early, caplog):
-    recipes.load_recipe("rehydrate", [f"inputs.documents={run}{early}"])
-    [warning] = caplog.messages
-    assert "read.documents is from before PII removal (job clean)" in warning
-    assert warning.endswith(f"{run}:clean.kept")
+def test_tokenizing_run_output_from_before_pii_removal_is_refused(run, early):
+    with pytest.raises(
+        InputError, match=r"read.documents, which is from before PII removal \(job clean\)"
+    ) as caught:
+        recipes.load_recipe("tokens", [f"inputs.documents={run}{early}"])
+    assert f"use {run}:clean.kept" in caught.value.fix
+
+
+def test_publishing_uncleaned_documents_is_refused_unless_the_suggested_option_accepts_it(run, tmp_path):
+    overrides = [f"inputs.documents={run}:read.documents", f"jobs.publish.config.folder={tmp_path}/public"]
+    with pytest.raises(InputError, match="before PII removal") as caught:
+        recipes.load_recipe("publish", overrides)
+    accepting = caught.value.fix.rpartition("--set ")[2]
+    assert accepting == "jobs.publish.config.allow_uncleaned=true"
+    recipes.load_recipe("publish", [*overrides, accepting])
+
+
+def test_uncleaned_documents_may_be_tokenized_by_a_recipe_that_cleans_them_itself(run, tmp_path):
+    inputs = "{documents: clean.kept, tokenizer: tokenizer.tokenizer}"
+    tokens = f"{{entry: tokenmill.data.tokenize.run, inputs: {inputs}}}"
+    tokenizer = "{entry: tokenmill.data.tokenize.run_train, inputs: {documents: clean.kept}}"
+    (tmp_path / "own.yaml").write_text(f"{RECIPE}  tokenizer: {tokenizer}\n  tokens: {tokens}\n")
+    recipes.load_recipe(str(tmp_path / "own.yaml"), [f"inputs.documents={run}:read.documents"])
 
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     ("port", "has_items", "steps"),
     [
-        ("dedup.documents", True, "PII removal (job clean) and decontamination (job decontaminate),"),
-        ("dedup.documents", False, "PII removal (job clean),"),
+        ("dedup.documents", True, "PII removal (job clean) and decontamination (job decontaminate)\n"),
+        ("dedup.documents", False, "PII removal (job clean)\n"),
         ("clean.documents", True, "decontamination"),
         ("decontaminate.rejected", True, "decontamination"),
         ("clean.documents", False, ""),
         ("decontaminate.documents", True, ""),
     ],
 )
-def test_tokenizing_documents_from_before_cleaning_steps_logs_warning(run, port, has_items, steps, caplog):
+def test_tokenizing_documents_from_before_cleaning_steps_is_refused(run, port, has_items, steps):
     items = [f"inputs.evaluation_sets={run}/../in.jsonl"] if has_items else []
-    recipes.load_recipe(
-        "web", [NO_MODEL, f"inputs.crawl={run}", f"jobs.tokens.inputs.documents={port}", *items]
-    )
-    assert [f"before {steps}" in text for text in caplog.messages] == ([True] if steps else [])
+    overrides = [NO_MODEL, f"inputs.crawl={run}", f"jobs.tokens.inputs.documents={port}", *items]
+    if steps:
+        with pytest.raises(InputError, match=re.escape(f"before {steps}")):
+            recipes.load_recipe("web", overrides)
+        overrides.append("jobs.tokens.config.allow_uncleaned=true")
+    recipes.load_recipe("web", overrides)
 
 
 def test_run_folder_resolves_to_last_job_even_if_it_dropped_all_documents(run, tmp_path):

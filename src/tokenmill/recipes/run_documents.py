@@ -1,17 +1,17 @@
-"""Resolve inputs that name another run's documents, and warn if those are not fully cleaned.
+"""Resolve inputs that name another run's documents, and check that those are fully cleaned.
 
     extract ─▶ filter ─▶ dedup ─▶ clean ─▶ decontaminate ─▶ tokens
                            │                     └── runs/web
                            └── runs/web:dedup.documents, which still has what the two later jobs removed
 
-A run folder means the run's final documents. An earlier output gets a warning if later jobs clean it.
-Everything is read from the run's records. Its entries are not imported, since they may be someone else's
-code.
+A run folder means the run's final documents. If later jobs clean an earlier output, that output is neither
+tokenized nor published. Everything is read from the run's records. Its entries are not imported, since they
+may be someone else's code.
 """
 
-import logging
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import InputError
@@ -29,12 +29,15 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.removals import refuse_missing_removals
 
-__all__ = ["resolve_run_folder", "use_last_documents", "warn_of_uncleaned_inputs"]
+__all__ = ["resolve_run_folder", "use_last_documents"]
 
 _DOCUMENTS = "documents"
 _CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
-_log = logging.getLogger("tokenmill.driver")
+_ACCEPTING_OPTION = "allow_uncleaned"
+_CHECKED_ROLES = ("tokens", "text_index", "publication")
+"""The jobs whose results leave the corpus, for a model or for other people."""
 
 
 def use_last_documents(draft: RecipeDraft) -> RecipeDraft:
@@ -96,55 +99,149 @@ def resolve_run_folder(text: str, where: str) -> str:
     return f"{run}:{final_ports[0]}{text.removeprefix(location)}"
 
 
-def warn_of_uncleaned_inputs(recipe: Recipe) -> None:
-    """Warn if a recipe reads or tokenizes documents from before PII removal or decontamination."""
+@dataclass(frozen=True, kw_only=True)
+class _Uncleaned:
+    """An output with documents that later jobs clean."""
+
+    source: str
+    """The output, as ``job.port`` or ``RUN:job.port``."""
+    steps: Mapping[str, str]
+    """The name of the job that does each missed cleaning step, by the step's name."""
+    cleaned_output: str
+    """The output after the last of these steps."""
+
+
+def check_cleaned_inputs(recipe: Recipe) -> None:
+    """Refuse a recipe that tokenizes or publishes documents from before their cleaning or a takedown.
+
+    Raises:
+        InputError: the documents are from before PII removal, removal of secrets or decontamination.
+        InputChangedError: their run lacks a removal of the run that it continues.
+    """
+    jobs = {job.name: job for job in recipe.in_order()}
+    absent = {name for name, urls in recipe.inputs.items() if not urls}
+    idle = [name for name, job in jobs.items() if absent.issuperset(job.inputs.values())]
     # First the inputs that are outputs of other runs.
     for name, urls in recipe.inputs.items():
-        outputs = filter(None, map(parse_output, urls))
+        consumers = _find_consumers(name, jobs, idle)
+        outputs = filter(None, map(parse_output, urls if consumers else ()))
         distinct_outputs = dict.fromkeys((output.run_url, output.job, output.port) for output in outputs)
         for run, writer, port in distinct_outputs:
             if not is_run_folder(run):
                 continue
+            refuse_missing_removals(run)
             folders = folders_of(run)
-            jobs = {key: folder.job for key, folder in folders.items()}
-            idle = [key for key, folder in folders.items() if not folder.sources]
-            _warn_if_cleaned_later(
-                f"inputs.{name}", f"{writer}.{port or _DOCUMENTS}", jobs, idle, prefix=f"{run}:"
+            uncleaned = _find_uncleaned(
+                f"{writer}.{port or _DOCUMENTS}",
+                {key: folder.job for key, folder in folders.items()},
+                idle=[key for key, folder in folders.items() if not folder.sources],
+                prefix=f"{run}:",
             )
-    # Then the jobs of this recipe that tokenize or index documents.
-    jobs = {job.name: job for job in recipe.in_order()}
-    absent = {name for name, urls in recipe.inputs.items() if not urls}
-    idle = [name for name, job in jobs.items() if absent.issuperset(job.inputs.values())]
+            # The last publishing job comes first, since the ones before it share its config.
+            for consumer, own_steps in reversed(consumers.items()):
+                _refuse_uncleaned(f"inputs.{name}", uncleaned, jobs[consumer], own_steps)
+    # Then the jobs of this recipe that tokenize.
     for name, job in jobs.items():
-        if _DOCUMENTS in job.inputs and role_of_entry(job.entry).name in ("tokens", "text_index"):
-            _warn_if_cleaned_later(f"jobs.{name}.inputs.{_DOCUMENTS}", job.inputs[_DOCUMENTS], jobs, idle)
+        if _DOCUMENTS in job.inputs and _is_checked(job) and not _serves_other_documents(job, jobs):
+            uncleaned = _find_uncleaned(job.inputs[_DOCUMENTS], jobs, idle=idle)
+            _refuse_uncleaned(f"jobs.{name}.inputs.{_DOCUMENTS}", uncleaned, job, ())
 
 
-def _warn_if_cleaned_later(
-    key: str, source: str, jobs: Mapping[str, Job], idle: Iterable[str], prefix: str = ""
+def _is_checked(job: Job) -> bool:
+    return role_of_entry(job.entry).name in _CHECKED_ROLES
+
+
+def _serves_other_documents(job: Job, jobs: Mapping[str, Job]) -> bool:
+    """Return whether a job's tokens lead to a job that writes documents, as in exact deduplication."""
+    later_names = {job.name}
+    for later in jobs.values():
+        if any(source.partition(".")[0] in later_names for source in later.inputs.values()):
+            if "writer" in later.config and _DOCUMENTS in later.inputs:
+                return True
+            later_names.add(later.name)
+    return False
+
+
+def _find_consumers(name: str, jobs: Mapping[str, Job], idle: Iterable[str]) -> dict[str, set[str]]:
+    """Find the jobs that tokenize or publish the documents of the recipe input ``name``.
+
+    Returns:
+        For each such job, the cleaning steps that the recipe itself applies on the way to it.
+    """
+    empty_indexes = _list_empty_indexes(jobs, idle)
+    steps_by_output: dict[str, set[str]] = {name: set()}
+    consumers = {}
+    for job in jobs.values():
+        sources = [source for source in job.inputs.values() if source in steps_by_output]
+        is_checked = _is_checked(job)
+        if is_checked:  # a tokenizer may come from a corpus run too
+            read_data = {job.inputs.get(_DOCUMENTS), job.inputs.get("dataset")}
+            sources = [source for source in sources if source in read_data]
+        if not sources:
+            continue
+        steps = set.intersection(*(steps_by_output[source] for source in sources))
+        steps.update(_find_cleaning(job, empty_indexes))
+        if not is_checked:
+            steps_by_output[f"{job.name}.{find_documents_port(job)}"] = steps
+            steps_by_output[f"{job.name}.dataset"] = steps
+        elif not _serves_other_documents(job, jobs):
+            consumers[job.name] = steps
+    return consumers
+
+
+def _refuse_uncleaned(
+    key: str, uncleaned: _Uncleaned | None, consumer: Job, own_steps: Collection[str]
 ) -> None:
-    """Warn if later jobs clean the documents of ``source``, which is ``job.port``.
+    """Raise ``InputError`` if a job would tokenize or publish documents that have missed a cleaning step.
 
     Args:
-        key: the recipe key that reads the documents, for the warning.
-        source: the output that is read.
+        key: the recipe key that names the documents.
+        uncleaned: the steps that the documents have missed, if any.
+        consumer: the job that tokenizes or publishes.
+        own_steps: the cleaning steps that the documents pass before they reach that job.
+    """
+    if uncleaned is None or consumer.config.get(_ACCEPTING_OPTION):
+        return
+    missed = [f"{step} (job {job})" for step, job in uncleaned.steps.items() if step not in own_steps]
+    if not missed:
+        return
+    raise InputError(
+        "the documents still contain the data that later jobs have removed",
+        where=key,
+        expected="cleaned documents",
+        got=f"{uncleaned.source}, which is from before {' and '.join(missed)}",
+        fix=f"use {uncleaned.cleaned_output}, or accept that with "
+        f"--set jobs.{consumer.name}.config.{_ACCEPTING_OPTION}=true",
+    )
+
+
+def _list_empty_indexes(jobs: Mapping[str, Job], idle: Iterable[str]) -> set[str]:
+    """Return the outputs of the benchmark indexes among the jobs without input data. They clean nothing."""
+    return {f"{name}.index" for name in idle if jobs[name].kind.role == "benchmark_index"}
+
+
+def _find_uncleaned(
+    source: str, jobs: Mapping[str, Job], *, idle: Iterable[str], prefix: str = ""
+) -> _Uncleaned | None:
+    """Return the steps by which later jobs clean the documents of an output, or None if there are none.
+
+    Args:
+        source: the output, as ``job.port``.
         jobs: the jobs of the recipe or run that writes ``source``, in order.
-        idle: the jobs that have no input data. A benchmark index among them is empty, and cleans nothing.
-        prefix: the run's part of an output's name, ``RUN:``, for the warning.
+        idle: the jobs that have no input data.
+        prefix: the run's part of an output's name, ``RUN:``.
     """
     name, _, port = source.partition(".")
     if name not in jobs:
-        return
+        return None
     is_rejected = source == name_rejected_output(jobs[name])
     if not is_rejected and port != find_documents_port(jobs[name]):
-        return
-    empty_indexes = {
-        f"{idle_job}.index" for idle_job in idle if jobs[idle_job].kind.role == "benchmark_index"
-    }
+        return None
+    empty_indexes = _list_empty_indexes(jobs, idle)
     # Follow the documents downstream, and collect the cleaning steps on the way. Rejected documents have also
     # missed the cleaning of the job that rejected them.
     downstream_outputs = [f"{name}.{find_documents_port(jobs[name])}"]
-    steps = []
+    steps = {}
     cleaned_output = ""
     for job in jobs.values():
         if (is_rejected and job.name == name) or any(
@@ -152,17 +249,11 @@ def _warn_if_cleaned_later(
         ):
             downstream_outputs.append(f"{job.name}.{find_documents_port(job)}")
             for step in _find_cleaning(job, empty_indexes):
-                steps.append(f"{step} (job {job.name})")
+                steps[step] = job.name
                 cleaned_output = downstream_outputs[-1]
-    if steps:
-        _log.warning(
-            "warning: %s: %s is from before %s, and still contains the data that was removed then. "
-            "The cleaned documents are %s",
-            key,
-            prefix + source,
-            " and ".join(steps),
-            prefix + cleaned_output,
-        )
+    if not steps:
+        return None
+    return _Uncleaned(source=prefix + source, steps=steps, cleaned_output=prefix + cleaned_output)
 
 
 def list_cleaning_steps(jobs: Sequence[Job], given_inputs: Collection[str]) -> set[str]:

@@ -33,6 +33,7 @@ from tokenmill.run_folder.files.paths import find_run, locate_job_folder, parse_
 from tokenmill.run_folder.files.places import Relocator, describe_place
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import list_job_folders, read_run
 from tokenmill.run_folder.source_files import select_generated_ids
 
@@ -150,12 +151,37 @@ def find_earlier_ids(run_url: str, ids: Iterable[str]) -> set[str]:
         return set()
     # Take the ids that this run has inherited, and those of the runs that its input `earlier` names.
     earlier_ids = {doc_id for record in read_records(run_url) for doc_id in record.get("earlier_ids", ())}
-    recipe = read_run(run_url).get("recipe", {})
-    results = recipe.get("results", {})
-    for path in results.keys() & recipe.get("inputs", {}).get("earlier", ()):
-        earlier_run = split_job_url(results[path]["folder"]).run_url
+    for earlier_run in _read_earlier_runs(run_url):
         earlier_ids |= _list_generated_ids(earlier_run, read_records(earlier_run))
     return earlier_ids & wanted
+
+
+def _read_earlier_runs(run_url: str) -> list[str]:
+    """Return the runs whose corpus a stored run continues, by its input ``earlier``."""
+    recipe = read_run(run_url).get("recipe", {})
+    results = recipe.get("results", {})
+    paths = recipe.get("inputs", {}).get("earlier", ())
+    return [split_job_url(results[path]["folder"]).run_url for path in paths if path in results]
+
+
+def refuse_missing_removals(run_url: str) -> None:
+    """Raise ``InputChangedError`` if a stored run lacks a removal of a run whose corpus it continues."""
+    for earlier_run in _read_earlier_runs(run_url):
+        if _select_missing_records(read_records(run_url), read_records(earlier_run), has_started=True):
+            raise _missing_removal_error(run_url, earlier_run)
+
+
+def _missing_removal_error(run_url: str, other_run: str) -> InputChangedError:
+    return InputChangedError(
+        f"documents were removed from {other_run} after this run began, so this run may have copies of them",
+        where=run_url,
+        fix=f"pass the same entries to: tokenmill remove {shlex.quote(run_url)} --yes",
+    )
+
+
+def _is_half_merged(folder: JobFolder) -> bool:
+    """Return whether a job has merged only some token shards, in which state ``remove`` refuses the run."""
+    return is_merge(folder.job) and folder.manifest() is None and bool(folder.done())
 
 
 def _list_generated_ids(run_url: str, records: Iterable[Mapping[str, Any]]) -> set[str]:
@@ -174,11 +200,12 @@ def _list_generated_ids(run_url: str, records: Iterable[Mapping[str, Any]]) -> s
 def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input: bool = False) -> None:
     """Copy removal records into a run from the runs that it continues or repeats.
 
-    If the run has already started, only warn. A late record would not affect the finished files, but would
-    claim that it had.
-
     Unless the run ``has_same_input``, a generated id applies only to the documents that it removed in the
     other run. The record identifies those documents by their digests.
+
+    Raises:
+        InputChangedError: the run has started without one of the records. A late copy would not affect the
+            finished files, but would claim that it had.
     """
     for other_run in other_urls:
         refuse_unfinished(other_run)
@@ -189,12 +216,10 @@ def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input:
         )
         missing = _select_missing_records(own_records, other_records, has_started=has_started)
         if missing and has_started:
-            _log.warning(
-                "warning: documents were removed from %s after this run began, so this run may have copies "
-                "of them. Pass the same entries to: tokenmill remove %s",
-                other_run,
-                shlex.quote(run_url),
-            )
+            error = _missing_removal_error(run_url, other_run)
+            if not any(map(_is_half_merged, list_job_folders(run_url))):
+                raise error
+            _log.warning("warning: %s. Once its tokens are merged, %s", error.what, error.fix)
             continue
 
         # Store a copy of each missing record, numbered after the run's own records.

@@ -73,6 +73,8 @@ class DatasetPublishConfig:
     """Make the Hub repository private. An existing repository with a different visibility is refused."""
     overwrite: bool = False
     """Replace a different card, and different files of the same split, if the destination has any."""
+    allow_uncleaned: bool = added(False)
+    """Publish documents from before their run's PII removal, removal of secrets or decontamination."""
 
     def __post_init__(self) -> None:
         if self.folder:  # `tokenmill resume` may be run from another working directory
@@ -354,8 +356,7 @@ def _publish(config: DatasetPublishConfig, task: Task, sent: Mapping[str, SentFi
     with task.output(f"card/{CARD}") as file:
         file.write(publication.card)
     if publication.is_pilot:
-        warning = "Nothing was published, because this run processed only a sample."
-        task.report.note("Warnings of the data set", warning, kind="warning")
+        task.warn("Nothing was published, because this run processed only a sample.")
         return
     # A repair may have changed a Parquet file since it was sent.
     sent = {
@@ -495,10 +496,10 @@ def _report(task: Task, facts: CardFacts, folder: str) -> None:
     amount = f"{units.counted(total['documents'], 'document')} in {units.counted(facts.num_files, 'file')}"
     task.report.note("Published", f"{amount} of {units.size(facts.num_bytes)}: {folder}")
     if changes := _describe_changed_columns(facts.survey):
-        task.report.note("Converted columns", *changes, kind="warning")
+        task.report.warn("Converted columns", *changes)
     if warnings := find_warnings(facts):
         advice = ["The recipe `consent` drops documents with an opt-out."] if total["opted_out"] else []
-        task.report.note("Warnings of the data set", *warnings, *advice, kind="warning")
+        task.warn(*warnings, *advice)
 
 
 def _describe_changed_columns(survey: Survey) -> list[str]:

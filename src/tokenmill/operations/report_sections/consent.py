@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.html.units import counted
+from tokenmill.telemetry import Report
 
 __all__ = ["SIGNALS", "consent_figures", "count_dropped"]
 
@@ -58,15 +59,11 @@ def consent_figures(job: Mapping[str, Any], *, only_notable: bool = False) -> li
     warnings = _describe_gaps(counters)
     if any(num_found.values()) and not has_filter:
         warnings.append("This job records opt-outs but keeps the documents; the recipe `consent` drops them.")
-    tables = [
-        (f"Opt-outs in {job['name']}", ["signal", "found", "dropped for it"], rows),
-        (f"Warnings of {job['name']} about opt-outs", ["warning"], [[text] for text in warnings]),
-    ]
-    return [
-        {"kind": "table", "title": title, "columns": columns, "rows": cells}
-        for title, columns, cells in tables
-        if cells
-    ]
+    report = Report()
+    if rows:
+        report.table(f"Opt-outs in {job['name']}", columns=["signal", "found", "dropped for it"], rows=rows)
+    report.warn(f"Warnings of {job['name']} about opt-outs", *warnings)
+    return report.figures
 
 
 def _describe_gaps(counters: _Counters) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
-from tokenmill.errors import FixScope
+from tokenmill.errors import FixScope, InputError
 from tokenmill.html.units import counted
 from tokenmill.telemetry import Report
 
@@ -44,35 +44,51 @@ _PLACEHOLDER_ROWS = [[f"example.{ending}", "domains", 0] for ending in ("com", "
 
 
 def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: bool) -> list[dict[str, Any]]:
-    """Return the warnings, notes and tables about a job's protective filters.
+    """Return the warnings and tables about a job's protective filters.
 
-    A block that checked no document of a complete job gets a warning, and other blocks with unchecked
-    documents get a note. Tables list the blocklist hits and the repositories that were dropped whole.
+    A block that has kept documents unchecked gets a warning. Tables list the blocklist hits and the
+    repositories that were dropped whole.
     """
     report = Report()
-    unchecked_warnings, unchecked_notes = _describe_unchecked(job, counters, is_complete=is_complete)
-    unlicensed = _describe_unlicensed(job, counters) if is_complete else []
-    if unlicensed:
-        report.note(f"Warnings of {job} about files without a licence", *unlicensed, kind="warning")
-    if unchecked_warnings:
-        report.note(f"Warnings of {job} about unchecked documents", *unchecked_warnings, kind="warning")
-    if unchecked_notes:
-        report.note(UNCHECKED_TITLE + job, *unchecked_notes)
-    unmatched = _describe_unmatched_licences(counters) if is_complete else []
-    if unmatched:
-        report.note(f"Warnings of {job} about licences", *unmatched, kind="warning")
+    if is_complete:
+        report.warn(f"Warnings of {job} about files without a licence", *_describe_unlicensed(job, counters))
+    unchecked = _describe_unchecked(job, counters, is_complete=is_complete)
+    report.warn(f"Warnings of {job} about unchecked documents", *unchecked)
+    if is_complete:
+        report.warn(f"Warnings of {job} about licences", *_describe_unmatched_licences(counters))
     if rows := _list_hits(counters):
         report.table(HITS_TITLE + job, columns=["entry", "list", "documents"], rows=rows)
     _add_lost_repositories(report, job, counters)
     return report.figures
 
 
-def _describe_unchecked(
-    job: str, counters: Mapping[str, float], *, is_complete: bool
-) -> tuple[list[str], list[str]]:
-    """Return the warnings and the notes about blocks that kept documents without checking them."""
+def refuse_unchecked_blocklists(report: Mapping[str, Any]) -> None:
+    """Raise ``InputError`` if a complete job has applied the user's URL blocklist to documents without URLs.
+
+    Such a list has dropped nothing. The shipped list holds only placeholders, and so may go unused.
+    """
+    for job in report["jobs"]:
+        counters = job["counters"]
+        has_only_placeholders = any(name.endswith("/entry_hits") for name in counters) and not _list_hits(
+            counters
+        )
+        for name, num_unchecked in counters.items():
+            block, _, reason = name.partition("/unjudged/")
+            is_unchecked = (
+                reason == "no_url" and 0 < counters.get(f"{block}/documents_in", 0) <= num_unchecked
+            )
+            if is_unchecked and not has_only_placeholders:
+                fix = FixScope(job=job["name"]).render("--set jobs.JOB.config.reader.url_key=NAME")
+                raise InputError(
+                    f"the blocklist of the block {block} has checked no document, since none has a URL",
+                    where=f"job {job['name']}",
+                    fix=f"name the column of URLs with {fix}, or remove the blocklist",
+                )
+
+
+def _describe_unchecked(job: str, counters: Mapping[str, float], *, is_complete: bool) -> list[str]:
+    """Return the warnings about blocks that kept documents without checking them."""
     warnings = []
-    notes = []
     for name, num_unchecked in sorted(counters.items()):
         block, _, reason = name.partition("/unjudged/")
         if not reason or not num_unchecked:
@@ -84,8 +100,10 @@ def _describe_unchecked(
             text = f"The block {block} had nothing to judge, and kept {documents} unchecked: {cause}. {fix}"
             warnings.append(FixScope(job=job).render(text).strip())
         else:
-            notes.append(f"The block {block} kept {int(num_unchecked):,} of {documents} unchecked: {cause}.")
-    return warnings, notes
+            warnings.append(
+                f"The block {block} kept {int(num_unchecked):,} of {documents} unchecked: {cause}."
+            )
+    return warnings
 
 
 def _add_lost_repositories(report: Report, job: str, counters: Mapping[str, float]) -> None:
@@ -118,7 +136,7 @@ def _add_lost_repositories(report: Report, job: str, counters: Mapping[str, floa
         f"licences named here, as in {setting}.licences='[MIT,LicenseRef-unknown]'; "
         f"if it has no licence, {setting}.keep_unknown=true"
     )
-    report.note(f"Warnings of {job} about lost repositories", warning, kind="warning")
+    report.warn(f"Warnings of {job} about lost repositories", warning)
     columns = ["repository", "deciding file", "licence", "files"]
     report.table(f"Repositories that {job} dropped whole", columns=columns, rows=rows)
 
