@@ -13,7 +13,7 @@ from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import files, run_job, write_model
 
 from tokenmill.checkpoint.tensor_files import open_pieces
-from tokenmill.errors import TrainingError
+from tokenmill.errors import InputError, TrainingError
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
@@ -60,12 +60,14 @@ def test_multimodal_model_adapter_uses_transformers_names_and_merges_only_text_d
 
     # With the target q_proj, PEFT's own adapters cover the vision encoder too.
     encoder = f"{PREFIX}model.vision_tower.transformer.layers.0.attention.q_proj.lora_A.weight"
-    path.write_bytes(safetensors.torch.save(tensors | {encoder: torch.ones(2, 16)}))
-    merged = run_job(
-        MERGE, {}, tmp_path / "merge", adapter=files(path.parent), tokenizer=inputs["tokenizer"], **base
-    )
+    with_encoder = {encoder: torch.ones(2, 16), encoder.replace("lora_A", "lora_B"): torch.ones(16, 2)}
+    path.write_bytes(safetensors.torch.save(tensors | with_encoder))
+    merge_inputs = {"adapter": files(path.parent), "tokenizer": inputs["tokenizer"], **base}
+    with pytest.raises(InputError, match="text_only=true"):
+        run_job(MERGE, {}, tmp_path / "refused", **merge_inputs)
+    merged = run_job(MERGE, {"text_only": True}, tmp_path / "merge", **merge_inputs)
     torch.testing.assert_close(*(open_pieces(each["checkpoint"]).tensors() for each in (merged, trained)))
-    assert "only the text decoder is merged" in caplog.text
+    assert "changes to an encoder are left out" in caplog.text
     # A merged model is exported with its encoder, so an adapter of it must have the multimodal names too.
     assert is_multimodal_decoder(open_pieces(merged["checkpoint"]).state)
 

@@ -161,6 +161,17 @@ class TestAfterTraining:
         configs = load_configs("sft", *SECOND_STAGE, "eval_data=valid.jsonl", "keep_best=macro_f1")
         assert configs["sft"]["task_metrics"][0]["options"]["conversations"]["columns"] == TRAINED
 
+    def test_typed_prompt_column_of_grpo_is_marked_only_if_the_rows_also_have_a_prompt(self):
+        typed = "examples.config.columns.prompt=question"
+        for row, words, expected in (
+            ({"question": "a", "prompt": "b"}, [typed], []),
+            ({"question": "a", "prompt": "b"}, [], None),
+            ({"question": "a"}, [typed], None),
+        ):
+            Path("questions.jsonl").write_text(json.dumps(row))
+            configs = load_configs("grpo", "inputs.model=router", "inputs.problems=questions.jsonl", *words)
+            assert configs["examples"].get("fallback_columns") == expected
+
     def test_task_metrics_that_are_set_by_hand_are_refused(self):
         with pytest.raises(ConfigError, match="task_metrics is filled in by tokenmill"):
             load_configs("sft", *SECOND_STAGE, "jobs.sft.config.task_metrics=[{items: [valid.jsonl]}]")

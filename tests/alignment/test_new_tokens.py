@@ -144,7 +144,7 @@ def test_adapter_merge_keeps_added_stop_token_and_chat_template(tmp_path):
     assert load_tokenizer(merged["tokenizer"]).special == expected
 
 
-def test_adapter_merge_warns_of_stop_token_missing_from_base_model(tmp_path, caplog):
+def test_adapter_merge_refuses_stop_token_missing_from_base_model(tmp_path):
     base = write_base(tmp_path)
     examples = run_job(
         "prepare",
@@ -157,10 +157,8 @@ def test_adapter_merge_warns_of_stop_token_missing_from_base_model(tmp_path, cap
     (tmp_path / "export").mkdir()
     for piece in (*adapter, *run_job(ADD, NEW, tmp_path / "add", **base)["tokenizer"]):
         shutil.copy(piece.url, tmp_path / "export" / plain_name(piece.name))
-    merged = run_job(MERGE, {}, tmp_path / "merge", adapter=files(tmp_path / "export"), **base)
-    assert "lacks the adapter's stop tokens '<|im_end|>'" in caplog.text
-    ours, before = (load_tokenizer(each["tokenizer"]).special.stop_ids for each in (merged, base))
-    assert ours == before
+    with pytest.raises(IdentityError, match="lacks the adapter's stop tokens"):
+        run_job(MERGE, {}, tmp_path / "merge", adapter=files(tmp_path / "export"), **base)
 
 
 def test_exported_adapter_lists_new_tokens_and_rejects_base_with_conflicting_ids(tmp_path):

@@ -323,7 +323,7 @@ def test_rows_with_tools_are_rejected_if_chat_template_has_no_tool_support(model
         (["train/0.jsonl", "validation/0.jsonl", "contest.jsonl"], {}, 2, "These files are test"),
         (["train_data/train_sft-0.jsonl", "train_data/test_sft-0.jsonl"], {}, 1, "These files are test"),
         (["train.jsonl", "test.jsonl"], {"all_splits": True}, 2, ""),
-        (["rows.jsonl", "test.jsonl"], {}, 2, "No file is named train"),
+        (["rows.jsonl", "test.jsonl"], {"all_splits": True}, 2, ""),
         (["test.jsonl"], {}, 1, ""),
     ],
 )
@@ -334,6 +334,12 @@ def test_prepare_selects_training_files_by_split_name_and_notes_the_choice(
     found, task = prepare(model, tuple(replace(piece, name=name) for name in names), **config)
     notes = [figure["rows"][0][0] for figure in task.report.figures if figure["kind"] == "table"]
     assert (len(found), [each.startswith(note) for each in notes]) == (count, [True] * bool(note))
+
+
+def test_prepare_refuses_to_train_on_a_test_file_among_other_files(model, tmp_path):
+    [piece] = write_rows(tmp_path / "rows.jsonl", [{"messages": [ASK, GOOD]}])
+    with pytest.raises(InputError, match="all_splits=true"):
+        prepare(model, tuple(replace(piece, name=name) for name in ("rows.jsonl", "test.jsonl")))
 
 
 @pytest.mark.not_quick

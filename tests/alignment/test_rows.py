@@ -120,6 +120,8 @@ def test_prompt_examples_have_the_same_token_ids_as_chat_prompts():
         ("conversations", {"messages": [{"speaker": "human", "text": "1"}]}, "wrong_type"),
         ("conversations", {"messages": "1"}, "wrong_type"),
         ("conversations", {"prompt": "1", "completion": "2", "label": False}, "undesirable"),
+        ("conversations", {"text": "12", "label": "spam"}, "unused_label"),
+        ("conversations", {"text": "12", "input_ids": [1, 2], "labels": [-100, 2]}, "text_and_ids"),
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "2"}, "equal_answers"),
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "3", "margin": "nan"}, "wrong_type"),
         ("preferences", {"prompt": "1", "chosen": "2"}, "no_column"),

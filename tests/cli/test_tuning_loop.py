@@ -82,8 +82,9 @@ def test_stopped_sft_run_is_used_as_the_model_of_its_newest_checkpoint(lora):
     (folder / "manifest.json").unlink()
     shutil.rmtree(folder / "progress/step-000002")
 
-    # Export, generate and evaluate use the weights of step 1, and say so.
-    assert "not finished, and the weights are those of step 1 of" in invoke("export", "runs/two", "stopped")
+    # Export needs the step's name. It then uses the weights of step 1, as generate and evaluate do.
+    assert "runs/two@1" in invoke("export", "runs/two", "stopped", code=1)
+    invoke("export", "runs/two@1", "stopped")
     expected = tensor_files.open_folder("runs/one/latest/sft/checkpoint")
     torch.testing.assert_close(dict(HfModel("stopped").tensors()), expected.tensors())
     assert HfModel("stopped").seq_len == expected.state.context_len
@@ -115,7 +116,7 @@ def test_stopped_lora_run_exports_the_adapter_of_its_newest_checkpoint():
     Path(folders_of("runs/two")["sft"].at("manifest.json")).unlink()
     shutil.rmtree(folders_of("runs/two")["sft"].at("progress", "step-000002"))
     invoke("export", "runs/one", "one", "--format", "adapter")
-    assert "those of step 1 of" in invoke("export", "runs/two", "two", "--format", "adapter")
+    assert "step 1 of" in invoke("export", "runs/two@1", "two", "--format", "adapter")
     for name in ("adapter_model.safetensors", "adapter_config.json"):
         assert Path("one", name).read_bytes() == Path("two", name).read_bytes()
     one, two = (json.loads(Path(name, "tuning.json").read_text()) for name in ("one", "two"))
@@ -155,7 +156,7 @@ def test_training_system_prompt_is_carried_into_exports_ollama_chat_and_serve(mo
 
     # Exports for Ollama have both settings, from an unfinished run and from the merged model.
     (Path(folders_of("runs/a")["sft"].url) / "manifest.json").unlink()
-    for name in ("a", "merged"):
+    for name in ("a@2", "merged"):
         assert "not recorded" not in invoke("export", f"runs/{name}", name, "--format", "ollama")
         assert all(text in Path(name, "Modelfile").read_text() for text in ('"""Be brief."""', "NO THOUGHT"))
         assert all(text in Path(name, "README.md").read_text() for text in ("model: published", "rows.jsonl"))

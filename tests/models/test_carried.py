@@ -1,5 +1,6 @@
 """MTP blocks and encoders survive every job that writes a model, and exports declare what they hold."""
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,7 +27,7 @@ from training_runs import one, two
 import tokenmill
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import read_index
-from tokenmill.errors import ConfigError, FormatError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -291,6 +292,18 @@ def test_block_is_renumbered_if_the_decoder_has_another_number_of_blocks(publish
         {name: exported[name.replace("layers.2.", "layers.3.")] for name in untrained}, untrained
     )
     assert_same_bits(with_mtp(longer).tensors("model.mtp."), with_mtp(source).tensors("model.mtp."))
+
+
+def test_average_refuses_models_whose_encoders_differ(published, tmp_path):
+    published("qwen")
+    first = run_import(tmp_path, in_place=False)["checkpoint"]
+    path = shutil.copytree(tmp_path / "published", tmp_path / "other/published") / "model.safetensors"
+    tensors = safetensors.torch.load(path.read_bytes())
+    tensors["model.visual.blocks.0.attn.proj.weight"] += 1
+    path.write_bytes(safetensors.torch.save(tensors))
+    inputs = {"first": first, "second": run_import(tmp_path / "other")["checkpoint"]}
+    with pytest.raises(InputError, match="text_only=true"):
+        jobs.run_job(f"{ENTRIES}.average.run", {"inputs": list(inputs)}, tmp_path / "mean", **inputs)
 
 
 def test_average_with_a_model_whose_block_is_carried_keeps_one_block(tmp_path):

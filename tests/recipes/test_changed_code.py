@@ -184,12 +184,20 @@ def test_checkpoint_with_a_custom_layer_needs_allow_modules_and_warns_of_edited_
     key, _, value = shlex.split(refused.value.fix.partition("--set")[2].partition(";")[0])[0].partition("=")
     assert (key, value) == ("jobs.sft.allow_modules", "[my_cell]")
 
-    # Loading the model and planning a job warn only after the layer's source has been edited.
-    for source, is_changed in ((LAYER, False), (LAYER.replace("tanh", "relu"), True)):
+    # Loading the model and planning a job are refused after the layer's source has been edited.
+    def edit(source):
         Path("my_cell.py").write_text(source)
         del sys.modules["my_cell"]
-        tokenmill.load_model("run", device="cpu", quiet=True).close()
-        assert ("the code of my_cell has changed" in caplog.text) == is_changed
-        capsys.readouterr()
-        tokenmill.plan("sft", "tuned", tuning | {key: ["my_cell"]}, quiet=True)
-        assert ("sft: the code of my_cell has changed" in capsys.readouterr().err) == is_changed
+
+    edit(LAYER)
+    tokenmill.load_model("run", device="cpu", quiet=True).close()
+    edited = LAYER.replace("tanh", "relu")
+    edit(edited)
+    with pytest.raises(ConfigError, match="the code of my_cell has changed"):
+        tokenmill.run("sft", "tuned", tuning | {key: ["my_cell"]})
+    with pytest.raises(ConfigError, match="the code of my_cell has changed") as refused:
+        tokenmill.load_model("run", device="cpu", quiet=True)
+
+    # The error's fix has the line that accepts the change.
+    edit(edited.replace("    def build(", f"    {refused.value.fix.rpartition(': ')[2]}\n\n    def build("))
+    tokenmill.load_model("run", device="cpu", quiet=True).close()

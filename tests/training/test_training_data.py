@@ -75,6 +75,19 @@ def test_checkpoint_with_padded_vocabulary_continues_on_shards_with_smaller_voca
     assert len(losses(tmp_path / "further", inputs, config)) == 2
 
 
+def test_job_refuses_a_checkpoint_with_another_tokenizer_of_the_same_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = changed(num_steps=2)
+    one(tmp_path / "first", {"tokens": [write_tokens(tmp_path / "a.tokens", seed=0)]}, config)
+    monkeypatch.setattr("training_programs.SHA256", "1f" * 32)
+    inputs = {"tokens": [write_tokens(tmp_path / "b.tokens", seed=0)]}
+    inputs["checkpoint"] = [str(path) for path in (tmp_path / "first/progress/step-000002").iterdir()]
+    with pytest.raises(ConfigError, match="allow_other_tokenizer=true"):
+        one(tmp_path / "refused", inputs, config)
+    assert len(losses(tmp_path / "allowed", inputs, replace(config, allow_other_tokenizer=True))) == 2
+
+
 def test_ranks_split_the_work_of_reading_shard_footers_from_s3(
     tmp_path: Path, s3_url: str, s3_proxy: Any
 ) -> None:

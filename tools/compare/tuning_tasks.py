@@ -229,8 +229,9 @@ class Tasks:
             wait_until(lambda: any("step 3 of" in path.read_text() for path in run.glob(logs)), 600, 0.5)
             os.killpg(driver.pid, signal.SIGINT)  # as a terminal sends Ctrl-C
         chat = self._run("chat", "runs/stopped", "--max-new-tokens", "8", input=TEST[0][0])
-        export = self._run("export", "runs/stopped", "early")
-        is_newest = all("not finished, and the weights are those of step" in said for said in (chat, export))
+        newest = re.search(r"the weights are those of step (\d+)", chat)
+        export = self._run("export", f"runs/stopped@{newest[1]}", "early") if newest else ""
+        is_newest = bool(newest and f"step {newest[1]} of" in export)
         yield count_row("a stopped run chats and exports from a checkpoint", is_newest)
         write_workbook(self._work / "rows.xlsx", TRAIN[:40])
         code, refusal = try_cli(*words, cwd=self._work)

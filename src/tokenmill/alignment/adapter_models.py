@@ -34,6 +34,8 @@ from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig
 
 __all__: list[str] = []
 
+_FOR_TEXT = AdapterMergeConfig(nf4=None, text_only=True)
+"""The options of a merge whose result tokenmill runs, which never uses an encoder."""
 _log = logging.getLogger("tokenmill.alignment")
 
 
@@ -45,7 +47,12 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
     given_tokenizer = load_tokenizer(task.inputs("tokenizer")) if task.inputs("tokenizer") else None
     folder = storage.join(task.progress_url, "base")
     with _merge(
-        task.inputs("model"), task.inputs("adapter"), given_tokenizer, folder, config.implementation
+        task.inputs("model"),
+        task.inputs("adapter"),
+        given_tokenizer,
+        folder,
+        config.implementation,
+        _FOR_TEXT,
     ) as merged:
         publish_weights(
             task,
@@ -65,14 +72,14 @@ def load_adapter(adapter: ResolvedModel, config: EngineConfig, world: World | No
 
     Raises the same errors as ``load_model``.
     """
-    with _open_merged(adapter) as merged:
+    with _open_merged(adapter, _FOR_TEXT) as merged:
         return load_tensors(adapter, merged.weights, merged.state, merged.tokenizer, config, world)
 
 
 def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
     """Write the merged model into ``folder`` as a checkpoint and a tokenizer, and return that model."""
     model = replace(adapter, url=f"{folder}/checkpoint", tokenizer_url=f"{folder}/tokenizer")
-    with _open_merged(adapter) as merged:
+    with _open_merged(adapter, AdapterMergeConfig(nf4=None)) as merged:
         write_checkpoint(
             model.url,
             merged.weights,
@@ -87,7 +94,7 @@ def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
 
 
 @contextlib.contextmanager
-def _open_merged(adapter: ResolvedModel) -> Iterator[MergedModel]:
+def _open_merged(adapter: ResolvedModel, config: AdapterMergeConfig) -> Iterator[MergedModel]:
     """Yield the adapter merged into its base model, downloading the base model if necessary."""
     named_base = find_base(adapter.url, adapter.place)
     base = resolve_model(named_base.model + adapter.typed_options)
@@ -96,7 +103,12 @@ def _open_merged(adapter: ResolvedModel) -> Iterator[MergedModel]:
     with (
         temporary_folder("tokenmill-adapter-") as folder,
         _merge(
-            _list_pieces(base), _list_pieces(adapter), adapter_tokenizer, str(folder), base.implementation
+            _list_pieces(base),
+            _list_pieces(adapter),
+            adapter_tokenizer,
+            str(folder),
+            base.implementation,
+            config,
         ) as merged,
     ):
         yield merged
@@ -117,6 +129,7 @@ def _merge(
     adapter_tokenizer: Tokenizer | None,
     folder: str,
     implementation: str,
+    config: AdapterMergeConfig,
 ) -> Iterator[MergedModel]:
     """Yield the model that results from merging ``adapter`` into ``base``.
 
@@ -135,7 +148,6 @@ def _merge(
             tokenizer = (
                 tokenizer or adapter_tokenizer or load_tokenizer([*base, *adapter], where=adapter_folder)
             )
-            config = AdapterMergeConfig(nf4=None)
             grown_folder = storage.join(folder, "grown")
             merged = merge_adapter(source, tokenizer, adapter, config, grown_folder, own=adapter_tokenizer)
         except IdentityError as error:

@@ -73,7 +73,7 @@ from tokenmill.models.huggingface.convert import (
 )
 from tokenmill.models.huggingface.families import tensor_table
 from tokenmill.models.huggingface.tensor_names import TensorPart
-from tokenmill.models.huggingface.variants import is_left_out, multimodal_name, text_only_name
+from tokenmill.models.huggingface.variants import find_encoder, is_left_out, multimodal_name, text_only_name
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.lora_factors import add_product, find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
@@ -411,11 +411,8 @@ def read_adapter(pieces: Sequence[Piece], config: TransformerConfig) -> Factors:
         del tensors[key]
     if config.per_layer_size:
         tensors.pop(PREFIX + _PER_LAYER_ROWS, None)
-    left_out = sorted(key for key in tensors if is_left_out(key.removeprefix(PREFIX)))
-    if left_out and not config.is_whole:
-        tensors = {key: tensors[key] for key in tensors.keys() - left_out}
-        message = "%s: only the text decoder is merged, without %d tensors of other parts, such as %s"
-        _log.warning(message, where, len(left_out), left_out[0])
+    if not config.is_whole:  # ``_check_encoders`` finds those of these tensors that matter
+        tensors = {key: value for key, value in tensors.items() if not is_left_out(key.removeprefix(PREFIX))}
     shapes = shapes_of(config)
     factors = take_expert_factors(config, shapes, tensors, functools.partial(_scale, options))
     mup_factor = fold_mup_factors(config, lambda _: torch.ones((), dtype=torch.float64))
@@ -647,6 +644,8 @@ class AdapterMergeConfig:
     """Round the model's matrices to NF4 first, as QLoRA does. Null: do so if the adapter records QLoRA."""
     allow_other_base: bool = added(False)
     """Merge with a warning even if the adapter records that it was trained on other weights."""
+    text_only: bool = added(False)
+    """Merge only the text decoder of an adapter that has also changed a vision or audio encoder."""
 
 
 @role("conversion", model_from="checkpoint", tokenizer_from="tokenizer")
@@ -722,6 +721,7 @@ def merge_adapter(
         adapter_pieces = [piece for piece in pieces if piece.url in urls.values()]
         adapter_tokenizer = load_tokenizer(adapter_pieces, where="input adapter")
     factors = read_adapter(pieces, TransformerConfig(**source.state.model))
+    encoder_warnings = _check_encoders(pieces, TransformerConfig(**source.state.model), config, job)
     saved, merged_config = _read_tables(pieces, source, adapter_tokenizer)
 
     # Check that the adapter belongs to this base model, and choose the merged model's tokenizer.
@@ -759,7 +759,35 @@ def merge_adapter(
         base=source,
         tokenizer=chosen,
         num_matrices=len(factors),
-        warnings=[*plan.warnings, *warnings],
+        warnings=[*plan.warnings, *encoder_warnings, *warnings],
+    )
+
+
+def _check_encoders(
+    pieces: Sequence[Piece], model: TransformerConfig, config: AdapterMergeConfig, job: str
+) -> list[str]:
+    """Refuse an adapter that changes an encoder, or with ``text_only`` return a warning."""
+    if model.is_whole:
+        return []
+    _, tensors, where = _open(pieces, model)
+    # Training on text leaves an encoder's B factors at zero, and its A factors then have no effect.
+    changed = sorted(
+        key
+        for key, value in tensors.items()
+        if find_encoder(key.removeprefix(PREFIX)) and ".lora_A." not in key and value.any()
+    )
+    if not changed:
+        return []
+    if config.text_only:
+        return ["The adapter's changes to an encoder are left out. They play no part in text."]
+    option = (
+        f"--set jobs.{job}.config.text_only=true" if job else "the recipe merge-adapter with text_only: true"
+    )
+    raise InputError(
+        "the adapter changes a vision or audio encoder, but only the text decoder can be merged",
+        where=where,
+        got=changed[0],
+        fix=f"merge it with PEFT's merge_and_unload(); or, to use the model only for text: {option}",
     )
 
 

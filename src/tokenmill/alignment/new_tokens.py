@@ -84,6 +84,9 @@ def choose_tokenizer(base: Tokenizer, own: Tokenizer | None, num_rows: int) -> t
 
     ``own`` is the adapter's tokenizer, and ``num_rows`` the number of the merged model's embeddings. The base
     model's tokenizer file is kept unless the tokens differ, since token shards refer to it by its digest.
+
+    Raises:
+        IdentityError: the merged model would lack a stop token of the adapter.
     """
     if own is None:
         return base, []
@@ -93,13 +96,15 @@ def choose_tokenizer(base: Tokenizer, own: Tokenizer | None, num_rows: int) -> t
         generation = json.loads(inherited[GENERATION_NAME]) | {"eos_token_id": list(own.special.stop_ids)}
         files = own.companions() | {GENERATION_NAME: storage.dump_json(generation)}
         base = with_chat_format_of_adapter(Tokenizer(own.data, files=files), base)
-    warnings = []
     if lost := find_lost_stops(base, own):
-        warnings.append(
-            f"the model's tokenizer lacks the adapter's stop tokens {show_tokens(lost)} at the same ids, "
-            "so the merged model may not stop generating; pass the model that the adapter was trained on"
+        raise IdentityError(
+            "the model's tokenizer lacks the adapter's stop tokens, so the merged model would not stop",
+            expected=f"{show_tokens(lost)}, at the ids that they have in the adapter's tokenizer",
+            fix="pass the model that the adapter was trained on; or, to keep the model's own stop tokens, "
+            "remove the tokenizer's files from the adapter's folder",
         )
-    elif own.vocab_size > base.vocab_size:
+    warnings = []
+    if own.vocab_size > base.vocab_size:
         added = show_tokens(map(own.token, range(base.vocab_size, own.vocab_size)))
         warnings.append(f"the adapter has no embeddings for its added tokens {added}, so they are omitted")
     return with_chat_format_of_adapter(base, own), warnings

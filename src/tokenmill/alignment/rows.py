@@ -23,6 +23,7 @@ from tokenmill.alignment.tokenized_rows import (
     LABELLED_PADDING_NOTE,
     TOKEN_COLUMNS,
     UNUSED_IDS_WARNING,
+    check_no_mask,
     is_tokenized,
     read_ids,
     read_tokenized,
@@ -43,10 +44,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
-UNUSED_LABEL_WARNING = (
-    "The model learns to write the column `text`, and never sees the column `label`. To train on the labels: "
-    "--prompt-column text --completion-column label"
-)
 EMPTY_QUESTION_WARNING = (
     "Some rows have an empty user message, so they train an answer without a question. Fix or remove them"
 )
@@ -148,19 +145,22 @@ class RowEncoder:
             return [self._tokenized(row)]
         with self._reading(row) as source:
             if row.get("input_ids") is not None:
+                check_no_mask(row)
                 self._note(UNUSED_IDS_WARNING)
             # Only "true" and "false" say whether an answer is desirable. A number may be a class label.
-            if str(source.peek("label")).strip().lower() in ("true", "false"):
+            is_rated = str(source.peek("label")).strip().lower() in ("true", "false")
+            if is_rated:
                 if not source.label():
                     raise RowError("undesirable", "its label is false")
-            elif str(source.peek("label")) in ("0", "0.0"):
+            elif str(source.peek("label")) in ("0", "0.0") and not _is_text(source):
                 self._note(
                     "label 0 is read as a class, so the row is trained on; columns: {label: label} drops it"
                 )
             if _is_text(source):
-                if source.peek("label") not in (None, ""):
-                    self._note(UNUSED_LABEL_WARNING)
-                return [_example(self._encode_plain("", str(source.content("text"))))]
+                text = str(source.content("text"))
+                if not is_rated:
+                    self._check_label_is_in(text, source.peek("label"))
+                return [_example(self._encode_plain("", text))]
             prompt, answer = self._split_row(source, "completion", "chosen", is_whole=source.is_conversation)
             if isinstance(prompt, str) and isinstance(answer, str):
                 return [_example(self._encode_plain(prompt, answer))]
@@ -244,6 +244,11 @@ class RowEncoder:
             for name in filter(settings.get, settings):
                 self._row_unused[f"{name}, since the row is tokenized"] = None
             return _example((self._check_length(tokens.ids), tokens.mask))
+
+    def _check_label_is_in(self, text: str, label: Any) -> None:
+        """Raise RowError if a row seems meant for classification, but only its ``text`` would be learned."""
+        if label not in (None, "") and str(label) not in text and not self._has_template(text):
+            raise RowError("unused_label", "the model would learn to write the text, and never see the label")
 
     def _note(self, text: str) -> None:
         """Record a remark about the current row, which is counted in ``notes`` if the row is accepted."""

@@ -20,8 +20,7 @@ IGNORED_LABEL = -100
 _MASKS = ("completion_mask", "assistant_masks")
 TOKEN_COLUMNS = ("input_ids", "labels", "attention_mask", *_MASKS)
 UNUSED_IDS_WARNING = (
-    "Some rows have input_ids as well as texts. The texts are tokenized again, and input_ids and labels "
-    "are not used. To train on input_ids and labels, remove the text columns from the rows"
+    "Some rows have input_ids as well as texts. The texts are tokenized again, with this model's tokenizer"
 )
 LABELLED_PADDING_NOTE = "padding has labels other than -100, and is not learned"
 
@@ -44,6 +43,13 @@ def is_tokenized(row: Row) -> bool:
         return False
     source = PublishedRow(row)
     return not any(source.name(usual) for usual in ("messages", "completion", "chosen", "text"))
+
+
+def check_no_mask(row: Row) -> None:
+    """Raise RowError if a row with text says which tokens to learn, which its text would not keep."""
+    for name in ("labels", *_MASKS):
+        if row.get(name) is not None:
+            raise RowError("text_and_ids", f"the row has text as well as input_ids and {name}")
 
 
 def read_tokenized(row: Row, vocab_size: int) -> TokenizedRow:

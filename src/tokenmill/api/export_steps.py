@@ -27,6 +27,7 @@ from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.history import parse_saved_step
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.temporary import temporary_folder
@@ -130,6 +131,8 @@ def export_to(folder: str, model: str, options: ExportOptions, output: Output) -
     _check_target(url, kind, is_file=is_file, public=options.public)
     port = "adapter" if kind == "adapter" else "checkpoint"
     source = _resolve_source(model, options.tokenizer, port)
+    if source.origin.caveat and not options.is_in_memory:
+        raise _refuse_unclear_source(model, source)
     if not (output.json or options.is_in_memory):  # the JSON names the source
         print_origin(source.origin, output)
     request = _Request(
@@ -364,6 +367,18 @@ def _overwrite_error(url: str, names: Iterable[str]) -> IdentityError:
     )
 
 
+def _refuse_unclear_source(model: str, source: "ResolvedModel") -> InputError:
+    """Return the error for a run whose weights may not be those that the user means, as after a crash."""
+    step = parse_saved_step(source.url)
+    exact_name = source.result if step is None else f"{model}@{step}"
+    return InputError(
+        source.origin.caveat,
+        where=model,
+        got=f"the weights of {source.origin.description}",
+        fix=f"{source.origin.fix}; to export these weights, name them: {shlex.quote(exact_name)}",
+    )
+
+
 def _resolve_source(model: str, tokenizer: str, port: str) -> "ResolvedModel":
     """Resolve the model or adapter to export. For a run, this is the run's last model.
 
@@ -378,7 +393,7 @@ def _resolve_source(model: str, tokenizer: str, port: str) -> "ResolvedModel":
             "no model was found: the path has no files", where=model, got="nothing", fix="check the path"
         )
     # Without a result, the source is either not a run or the newest checkpoint of a training job. The caller
-    # warns about the latter.
+    # refuses the latter.
     if source.run != source.place or not source.result:
         return source
     jobs = folders_of(storage.absolute(source.run))

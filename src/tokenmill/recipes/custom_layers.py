@@ -55,7 +55,7 @@ def share_allowed_code(draft: RecipeDraft) -> RecipeDraft:
 
 def check_stored_layers(
     recipe: Recipe, job: Job, origins: Mapping[str, InputOrigin], *, has_file: bool
-) -> list[str]:
+) -> None:
     """Check that a job may import the custom layers that its existing input checkpoints need.
 
     Only the job's own ``allow_modules`` count, because the job's process will not have the imports of this
@@ -68,21 +68,17 @@ def check_stored_layers(
         has_file: whether the user named a recipe. If not, the recipe is that of ``tokenmill evaluate``, and
             the error suggests its flag ``--allow-module``.
 
-    Returns:
-        Warnings about layers whose code has changed since the checkpoint was saved.
-
     Raises:
-        ConfigError: the job is not allowed to import the module of a layer.
+        ConfigError: the job is not allowed to import the module of a layer, or that module has changed.
     """
     if not job.kind.is_built_in and not role_of_entry(job.entry).name:
-        return []  # a custom entry may not load the model, or may pass its own permission to ``load_model``
-    warnings = []
+        return  # a custom entry may not load the model, or may pass its own permission to ``load_model``
     for key in MODEL_INPUTS:
         state = _stored_state(origins[key]) if key in origins else None
         if state is None:
             continue
         # deferred: few recipes get here
-        from tokenmill.models.layers.named import changed_code_warning, layer_classes
+        from tokenmill.models.layers.named import check_layer_code, layer_classes
 
         module_by_class = {name: name.rpartition(".")[0] for name in layer_classes(state.model).values()}
         has_remote_code = (state.model.get("transformers") or {}).get("code")
@@ -102,8 +98,7 @@ def check_stored_layers(
                 expected=f"permission to import {', '.join(modules)}, which runs that code",
                 fix=f"if you trust it: {_suggest_permission(recipe, job, modules, has_file=has_file)}",
             )
-        warnings.append(changed_code_warning(state, f"the model in {origins[key].name}"))
-    return [warning for warning in warnings if warning]
+        check_layer_code(state, f"the model in {origins[key].name}")
 
 
 def _find_remote_module(state: State) -> str:

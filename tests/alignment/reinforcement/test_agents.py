@@ -18,7 +18,7 @@ from tools.lib.alignment_jobs import CALL, metrics_of, run_job, task_of
 from tools.lib.ranks import pool, succeeded
 from tools.lib.vllm_stand_in import COMMAND
 
-from tokenmill.alignment.examples import Answer, Example, JoinedAnswer
+from tokenmill.alignment.examples import MESSAGES_COLUMN, Answer, Example, JoinedAnswer
 from tokenmill.alignment.joined_answers import SplitAnswers, keep_last_sequences
 from tokenmill.alignment.reinforcement import rollouts
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig
@@ -44,7 +44,7 @@ def tokenizer(small):
 def play(tokenizer, monkeypatch):
     """Run an agent against replies in ids that encoding would not give; returns the example and the turns."""
 
-    def run(agent, *texts, **options):
+    def run(agent, *texts, row=None, **options):
         script, turns = iter(texts), []
 
         def generate(new):
@@ -57,7 +57,7 @@ def play(tokenizer, monkeypatch):
         name = "custom" if callable(agent) else agent
         config = EnvironmentConfig(agent=f"agent_programs.{name}", **options)
         episodes = Episodes(config, tokenizer, alone(torch.device("cpu")), 100)
-        return episodes.run({"a": {"prompt": "go"}}, 1, 0, generate)[0], turns
+        return episodes.run({"a": row or {"prompt": "go"}}, 1, 0, generate)[0], turns
 
     return run
 
@@ -82,6 +82,16 @@ def test_agent_continuation_keeps_token_ids_and_edited_history_starts_new_sequen
     [episode] = episodes_of(example)
     assert episode.terms == {"vowels": episode.reward}
     assert "option temperature is ignored" in caplog.text
+
+
+def test_agent_gets_a_plain_prompt_and_its_requests_get_the_system_prompt(play, tokenizer):
+    def agent(row, endpoint):
+        assert row == {"prompt": "go"}
+        ask(endpoint, [user(row["prompt"])])
+
+    messages = [{"role": "system", "content": "Be brief."}, user("go")]
+    _, [turn] = play(agent, "one", row={"prompt": "go", MESSAGES_COLUMN: messages})
+    assert "Be brief." in tokenizer.decode(turn.ids)
 
 
 def test_agent_endpoint_returns_tool_calls_and_honors_stop_strings(play, tokenizer):

@@ -1,5 +1,6 @@
 """vLLM as the sampler: its job in a recipe, checks at plan time, and off-policy correction."""
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
@@ -171,6 +172,17 @@ def test_training_fails_when_vllm_probabilities_differ_by_more_than_max_mismatch
     config = TRAINING | {"rollouts": TRAINING["rollouts"] | {"max_mismatch": 1e-4}}
     with pytest.raises(TrainingError, match="different probabilities from the same weights"):
         train(config, small["prompts"], "--round-to=float8_e5m2")
+
+
+def test_mismatch_of_stale_answers_is_an_error_once_it_persists():
+    method = OnPolicy.__new__(OnPolicy)
+    method.state = {}
+    method._config = SimpleNamespace(rollouts=SimpleNamespace(max_mismatch=0.5, max_staleness=1))
+    method._session = SimpleNamespace(task=SimpleNamespace(log=logging.getLogger(__name__)))
+    for step, mismatch in enumerate([1, 1, 1, 1, 0, 1, 1, 1, 1]):
+        method._check_mismatch(mismatch, step, is_stale=True)
+    with pytest.raises(TrainingError, match="steps 5 to 9"):
+        method._check_mismatch(1, 9, is_stale=True)
 
 
 @pytest.mark.not_quick

@@ -7,6 +7,7 @@ input ``heldout_rows`` (``--eval-data``), or else from the data set's validation
 
 from collections.abc import Sequence
 
+from tokenmill.errors import InputError
 from tokenmill.listing.split_names import HELDOUT_SPLITS, find_split, find_untrained, join_file_names
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.ledger import open_job_folder
@@ -25,6 +26,9 @@ class RowFiles:
         all_splits: train on all files of the input ``rows``.
         use_validation_split: hold out the validation split of ``rows``, unless there are ``heldout_rows``.
 
+    Raises:
+        InputError: some files are named as test or validation splits, and none as the training split.
+
     Attributes:
         validation: the names of the files of ``rows`` that are held out.
         has_given: whether the user supplied validation data, as such files or as ``heldout_rows``.
@@ -39,15 +43,18 @@ class RowFiles:
 
         # Find the validation and test files. With ``all_splits``, every file is a training file.
         self._untrained: set[str] = set()
-        self._trained_despite_name: set[str] = set()
         splits = {}
         if not all_splits:
             splits = {name: find_split(name) for name in names if not paths.is_description(name)}
             self._untrained = find_untrained(names)
             named_as_heldout = {name for name, split in splits.items() if split in HELDOUT_SPLITS}
-            # Such files are trained on if no file is named train. Warn of that if there are other files too.
-            if len(named_as_heldout) < len(splits):
-                self._trained_despite_name = named_as_heldout - self._untrained
+            if not self._untrained and 0 < len(named_as_heldout) < len(splits):
+                raise InputError(
+                    "no file is named train, so test or validation files would be trained on with the others",
+                    where=join_file_names(named_as_heldout),
+                    fix="give only the training files as --data; or train on all of them: "
+                    f"--set jobs.{task.job.name}.config.all_splits=true",
+                )
 
         # Choose the validation data. The input ``heldout_rows`` takes precedence over the validation split.
         self._eval_data = _drop_training_split(task.inputs("heldout_rows"))
@@ -68,7 +75,7 @@ class RowFiles:
         return tuple(piece for piece in shard.inputs.get("rows", ()) if piece.name in self.validation)
 
     def report(self) -> None:
-        """Log and report the files that are held out, not read, or trained on despite their names."""
+        """Log and report the files that are held out or not read."""
         task = self._task
         if self._eval_data != task.inputs("heldout_rows"):
             task.log.warning("The files of the training split in --eval-data are not read")
@@ -77,19 +84,10 @@ class RowFiles:
             task.log.info("%s", note)
             task.report.note(f"Options of {task.job.name}", note)
         if unread := self._untrained - self.validation:
-            self._warn(
+            task.warn(
                 f"These files are test or validation splits, and are not read: {join_file_names(unread)}. "
                 f"To train on them: --set jobs.{task.job.name}.config.all_splits=true"
             )
-        if self._trained_despite_name:
-            self._warn(
-                "No file is named train, so these test or validation files are used for training: "
-                f"{join_file_names(self._trained_despite_name)}"
-            )
-
-    def _warn(self, note: str) -> None:
-        self._task.log.warning("%s", note)
-        self._task.report.note(f"Warnings of {self._task.job.name}", note)
 
 
 def _drop_training_split(pieces: Sequence[Piece]) -> tuple[Piece, ...]:

@@ -15,7 +15,6 @@ from tokenmill.alignment.preparing.templates import choose_loss_on
 from tokenmill.alignment.preparing.truncation import describe_truncation, truncate_row
 from tokenmill.alignment.rows import (
     EMPTY_QUESTION_WARNING,
-    UNUSED_LABEL_WARNING,
     RowEncoder,
     RowError,
     read_question,
@@ -42,6 +41,10 @@ _COLUMN_OPTIONS = {
     "preferences": "--set 'jobs.JOB.config.columns={prompt: NAME, chosen: NAME, rejected: NAME}'",
 }
 _FIXES = {
+    "unused_label": "to learn the labels: --prompt-column text --completion-column label; to learn the "
+    "texts: --set 'jobs.JOB.config.only_columns=[text]'",
+    "text_and_ids": "list the text columns or the token columns to learn from, as in "
+    "--set 'jobs.JOB.config.only_columns=[input_ids,labels]'",
     "unknown_token": "tokenize the rows with this model's tokenizer, or pass them as text",
     "template_without_tools": "use a template with tools: --set jobs.JOB.config.chat_template=chatml if the "
     "model has <|im_start|>, else plain",
@@ -61,7 +64,6 @@ OTHER_PROMPT_WARNINGS = {
 ROW_WARNINGS = {
     **{f"heldout_rows_with_other_{name}": text for name, text in OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
-    "rows_with_unused_label": UNUSED_LABEL_WARNING,
     "rows_with_unused_ids": UNUSED_IDS_WARNING,
     "rows_with_empty_question": EMPTY_QUESTION_WARNING,
 }
@@ -166,12 +168,15 @@ def _truncate(
 
 
 def _without_learned_label(config: PrepareConfig, row: Row) -> Row:
-    """Hide the ``label`` column if it is used as the answer.
+    """Hide the ``label`` column if it is used as the answer, or if the user has named the text to learn.
 
     Otherwise it would be read as a rating of the row, and the rows of the class "false" would be dropped.
     """
-    is_answer = config.columns.get("completion", "").lower() == "label" and "label" not in config.columns
-    return {**row, "label": None} if is_answer and config.kind == "conversations" else row
+    if config.kind != "conversations" or "label" in config.columns:
+        return row
+    is_answer = config.columns.get("completion", "").lower() == "label"
+    is_class = "text" in config.columns and str(row.get("label")).strip().lower() != "false"
+    return {**row, "label": None} if is_answer or is_class else row
 
 
 def report_notes(task: Task, title: str, notes: Counter[str]) -> None:

@@ -74,6 +74,8 @@ __all__ = ["run"]
 MAX_FLAT_STEPS = 20
 """Some rewards must differ within this many steps from the start of training."""
 _NUM_SHOWN = 8
+_MAX_MISMATCHED_STEPS = 3
+"""Further steps in a row whose stale answers may exceed ``rollouts.max_mismatch``."""
 _MISMATCH_FACTOR = 5
 """A mismatch above this multiple of the first step's suggests that the sampler has wrong weights."""
 _MIN_MISMATCH = 0.01
@@ -446,15 +448,11 @@ class OnPolicy:
     def _check_mismatch(self, mismatch: float, step: int, *, is_stale: bool) -> None:
         """Raise TrainingError if vLLM and the trainer disagree although they have the same weights.
 
-        If the answers are stale, a large mismatch causes only a warning.
+        If the answers are stale, a large mismatch is an error only once it has lasted for several steps.
         """
         limit = self._config.rollouts.max_mismatch
-        if is_stale and not mismatch <= limit:  # a large update may be the cause
-            self._session.task.log.warning(
-                "step %d: the sampler's mismatch is %.3g nats per token, above rollouts.max_mismatch. If "
-                "this persists, vLLM is not loading the new weights; check with rollouts.max_staleness=0",
-                *(step, mismatch),
-            )
+        if is_stale and not mismatch <= limit:
+            self._count_stale_mismatch(mismatch, step)
         elif not mismatch <= limit:
             raise TrainingError(
                 "vLLM and the trainer compute different probabilities from the same weights",
@@ -464,7 +462,28 @@ class OnPolicy:
                 fix="run vLLM without quantization, or --set jobs.JOB.config.rollouts.sampler=engine",
             )
         else:
+            self.state.pop("first_mismatched_step", None)
             self._warn_of_growing_mismatch(mismatch, step)
+
+    def _count_stale_mismatch(self, mismatch: float, step: int) -> None:
+        """Raise TrainingError if stale answers have exceeded the limit for too many steps in a row."""
+        rollouts = self._config.rollouts
+        first_step = self.state.setdefault("first_mismatched_step", step)
+        # One large update explains the mismatch of as many steps as the answers lag behind.
+        if step - first_step >= rollouts.max_staleness + _MAX_MISMATCHED_STEPS:
+            raise TrainingError(
+                "vLLM keeps differing from the trainer, as if it did not load the new weights",
+                where=f"steps {first_step} to {step}",
+                expected=f"at most rollouts.max_mismatch = {rollouts.max_mismatch:g} nats per token",
+                got=f"{mismatch:.3g}",
+                fix="see the sampler's log; or lower the learning rate; or accept the difference: "
+                f"--set jobs.JOB.config.rollouts.max_mismatch={2 * mismatch:.3g}",
+            )
+        self._session.task.log.warning(
+            "step %d: the sampler's mismatch is %.3g nats per token, as after a large update. Training "
+            "stops if it stays above rollouts.max_mismatch",
+            *(step, mismatch),
+        )
 
     def _warn_of_growing_mismatch(self, mismatch: float, step: int) -> None:
         """Warn of a mismatch far above that of the first step, and again whenever it has doubled."""

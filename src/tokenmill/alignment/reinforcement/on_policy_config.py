@@ -55,7 +55,7 @@ class RolloutOptions:
     max_mismatch: float = added(0.5)
     """Maximum mean difference between vLLM's and the trainer's log-probabilities, in nats per token.
 
-    If a step whose answers are not stale exceeds it, training ends with an error.
+    Training ends with an error if a step exceeds it, or with stale answers, several steps in a row.
     """
 
     def __post_init__(self) -> None:

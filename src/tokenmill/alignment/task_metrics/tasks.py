@@ -99,7 +99,7 @@ def _read_source(source: TaskSource, max_items: int, notes: list[str]) -> Iterat
         manager.benchmarks.clear()
     by_name: dict[str, list[Question]] = defaultdict(list)
     file_names = set()
-    if not source.name:  # a source with a name pools its files
+    else:  # validation files of one name are parts of one set, but files of --tasks are separate tasks
         manager.name_tasks(list_whole_files(source.items))
     for url in source.items:
         pieces = list_whole_files([url])

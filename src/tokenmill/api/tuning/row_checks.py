@@ -18,7 +18,7 @@ from tokenmill.api.options import print_warning
 from tokenmill.config import yaml_values
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import needs_pin
+from tokenmill.listing.locations import is_local_input
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Task
@@ -100,7 +100,7 @@ def _list_example_jobs(
     nodes = lay_out(recipe, storage.absolute(run_dir))
     for node in nodes.values():
         paths = node.sources["rows"].paths if "rows" in node.sources else ()
-        if _makes_examples(node.job) and paths and not any(map(needs_pin, paths)):
+        if _makes_examples(node.job) and paths and all(map(is_local_input, paths)):
             parent = nodes.get(node.job.inputs.get("tokenizer", "").partition(".")[0])
             importer = parent if parent and role_of_entry(parent.job.entry).name == "import" else None
             yield node, importer, _read_earlier_stage(node, nodes, run_dir)
@@ -250,7 +250,7 @@ def _list_disabled_verdicts(recipe: Recipe) -> Iterator[str]:
 def _find_small_heldout(node: Node) -> tuple[Piece, ...]:
     """Return the pieces of ``--eval-data`` if they are local, and small enough to be checked in full."""
     source = node.sources.get("heldout_rows")
-    if source is None or not source.paths or any(map(needs_pin, source.paths)):
+    if source is None or not source.paths or not all(map(is_local_input, source.paths)):
         return ()
     files = input_files(source, "heldout_rows")
     return _first_pieces(files) if sum(file.num_bytes for file in files) <= _MAX_BYTES else ()

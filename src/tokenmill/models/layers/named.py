@@ -10,6 +10,7 @@ This module does not import torch.
 
 import contextlib
 import functools
+import hashlib
 import inspect
 import json
 import sys
@@ -30,7 +31,6 @@ __all__ = [
     "BASES",
     "NamedLayer",
     "build_layer",
-    "changed_code_warning",
     "find_layer",
     "layer_classes",
     "layer_code",
@@ -113,22 +113,31 @@ def layer_code(sizes: Mapping[str, Any]) -> dict[str, dict[str, str]]:
     return {LAYER_CODE_KEY: digests} if digests else {}
 
 
-def changed_code_warning(state: State, where: str) -> str:
-    """Return a warning if the code of a checkpoint's custom layers has changed since training, or "".
+def check_layer_code(state: State, where: str) -> None:
+    """Check that a checkpoint's custom layers have the code that they were trained with.
+
+    A class accepts the checkpoints of other code by listing their digests in its attribute ``earlier_code``.
 
     Raises:
-        ConfigError: a layer's class cannot be found or is not allowed.
+        ConfigError: the code has changed, or a layer's class cannot be found or is not allowed.
     """
     recorded = state.extra.get(LAYER_CODE_KEY, {})
-    current = layer_code(state.model).get(LAYER_CODE_KEY, {}) if recorded else {}
-    changed = [name for name, digest in current.items() if recorded.get(name, digest) != digest]
-    if not changed:
-        return ""
-    return (
-        f"the code of {', '.join(changed)} has changed since {where} was trained, so the model may give "
-        "other results; to run it as trained, put the earlier code first on PYTHONPATH; "
-        "`tokenmill record RUN` shows where the run keeps its copy of that code"
-    )
+    if not recorded:
+        return
+    digest = hashlib.sha256(json.dumps(recorded, sort_keys=True).encode()).hexdigest()[:12]
+    for field, name in layer_classes(state.model).items():
+        cls = cast("Any", _find_class(field, name, f"model.{field}"))
+        changed = [
+            module for module, code in class_digests(cls).items() if recorded.get(module, code) != code
+        ]
+        if changed and digest not in getattr(cls, "earlier_code", ()):
+            raise ConfigError(
+                f"the code of {', '.join(changed)} has changed since the model was trained",
+                where=where,
+                fix="put the earlier code first on PYTHONPATH (`tokenmill record RUN` shows the run's copy); "
+                f"or, if {name} still computes the same, add this line to the class: "
+                f"earlier_code = ({digest!r},)",
+            )
 
 
 @functools.lru_cache(maxsize=64)

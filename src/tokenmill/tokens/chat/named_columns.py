@@ -109,6 +109,8 @@ def _hide_rivals(row: dict[str, Any], named: Collection[str]) -> None:
     hidden = [
         name for standard in named if standard in NAMES and row[standard] == "" for name in NAMES[standard]
     ]
+    if not {"text", "messages", "completion"}.isdisjoint(named):  # the text is learned, not its tokens
+        hidden.append("input_ids")
     if "text" in named:
         hidden += [*NAMES["messages"], *NAMES["prompt"]]
     if "messages" in named:

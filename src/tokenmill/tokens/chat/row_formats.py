@@ -60,11 +60,6 @@ NAMES: Mapping[str, tuple[str, ...]] = {
     **{name: (name,) for name in ("history", "answers", "chat_template_kwargs", "margin", "text")},
 }
 """Maps a column's standard name to its names in published datasets. The first with a value is read."""
-SHADOWED_COLUMN_WARNING = (
-    "Some rows have a column with a standard name, such as prompt or completion, which is read in place "
-    "of the column that --prompt-column, --completion-column or the recipe's `columns` names. To read the "
-    "column that you named, rename or remove the column with the standard name"
-)
 _ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", "tool", "function_call")},
     **dict.fromkeys(("human", "prompter"), "user"),
@@ -98,29 +93,9 @@ def refuse_columns(row: Row, wanted: str) -> RowError:
     return error
 
 
-@contextlib.contextmanager
-def renaming(row: Row, columns: Mapping[str, str]) -> Iterator[Row]:
-    """Yield ``renamed(row, columns)``, and report a missing column by the name that the user gave."""
-    try:
-        yield renamed(row, columns)
-    except NoColumnError as error:
-        absent = [
-            f"column {column_name}" for column_name in columns.values() if not has_column(row, column_name)
-        ]
-        raise refuse_columns(row, " or ".join(absent) or error.wanted) from None
-
-
 def has_column(row: Row, name: str) -> bool:
     """Return whether a row has a value under a name, as ``renamed`` reads it."""
     return read_column(row, name) is not None
-
-
-def has_shadowed_column(row: Row, columns: Mapping[str, str]) -> bool:
-    """Return whether ``renamed`` ignores a user-named column in favour of one with the standard name."""
-    return any(
-        row.get(standard) is not None and read_column(row, name) not in (None, row[standard])
-        for standard, name in columns.items()
-    )
 
 
 @contextlib.contextmanager

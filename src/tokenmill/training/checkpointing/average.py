@@ -8,7 +8,7 @@ outputs  checkpoint/…  the merged weights in at least float32, without optimiz
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +26,7 @@ from tokenmill.config.differences import find_differences
 from tokenmill.config.values import added, check_range, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
-from tokenmill.models.carried import omits_unused
+from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, omits_unused
 from tokenmill.models.origins import KnownModel, naming_job
 from tokenmill.models.tuning import MergePart, Tuning, TuningStage
 from tokenmill.run_folder.compatibility import Change, has_change
@@ -85,6 +85,8 @@ class AverageConfig:
     The other models may then differ in RoPE, sliding windows and training options. The default is the first
     input if a model is external or the job's tokenizer is used. Otherwise all configurations must be equal.
     """
+    text_only: bool = added(False)
+    """Accept models whose vision or audio encoders differ. The result has the main model's encoders."""
 
     def __post_init__(self) -> None:
         if not self.inputs:
@@ -194,10 +196,11 @@ def run(config: AverageConfig, task: Task) -> None:
 
     # Carried tensors are not averaged. Take those of the main checkpoint, or of the first that has any.
     carrier = next((source for source in (main, *sources) if CARRIED_KEY in source.state.extra), main)
-    if not all(_is_carried_by(carrier, source) for source in sources):
-        warning = f"The models differ in their encoders or MTP blocks. The merge has those of {carrier.url}."
-        task.log.warning("%s", warning)
-        task.report.note(f"Warnings of {task.job.name}", warning, kind="warning")
+    differing = [name for source in sources for name in _list_differing(carrier, source)]
+    if not config.text_only:
+        _check_encoders(differing, carrier)
+    if differing:
+        task.warn(f"The models differ in their encoders or MTP blocks. The merge has those of {carrier.url}.")
 
     # Build the metadata of the merged checkpoint.
     steps_and_shares = [{"step": step, "share": share} for step, share in zip(steps, shares, strict=True)]
@@ -292,21 +295,38 @@ def _list_shapes(source: "Checkpoint") -> dict[str, tuple[int, ...]]:
     return {name: source.shape(name) for name in source.names if name.startswith("model.")}
 
 
-def _is_carried_by(carrier: "Checkpoint", source: "Checkpoint") -> bool:
-    """Return whether ``carrier`` has all carried tensors of ``source``, with the same values."""
+def _list_differing(carrier: "Checkpoint", source: "Checkpoint") -> Iterator[str]:
+    """Yield the names of the carried tensors of ``source`` that are not the same in ``carrier``."""
     import torch
 
-    names = [name for name in source.names if name.startswith(CARRIED_PREFIX)]
-    if source is carrier or not set(names) <= set(carrier.names):
-        return source is carrier
-    for name in names:
+    if source is carrier:
+        return
+    carrier_names = set(carrier.names)
+    for name in source.names:
+        if not name.startswith(CARRIED_PREFIX):
+            continue
+        if name not in carrier_names:
+            yield name
+            continue
         # Compare the bytes, since torch cannot compare every dtype.
         first, second = (opened.read(name).reshape(-1).view(torch.uint8) for opened in (carrier, source))
         carrier.limit_mapped_memory()
         source.limit_mapped_memory()
         if not torch.equal(first, second):
-            return False
-    return True
+            yield name
+
+
+def _check_encoders(differing: Sequence[str], carrier: "Checkpoint") -> None:
+    """Raise InputError if the carried tensors that differ between the models include an encoder's."""
+    from tokenmill.models.huggingface.variants import find_encoder  # deferred: the families load slowly
+
+    for name in differing:
+        if name.startswith(UNUSED_PREFIX) or find_encoder(name.removeprefix(PUBLISHED_PREFIX)):
+            raise InputError(
+                "the models differ in a vision or audio encoder, but only text decoders can be averaged",
+                where=name,
+                fix=f"to take the encoders of {carrier.url}: --set jobs.JOB.config.text_only=true",
+            )
 
 
 def _copy_tokenizer(task: Task, main: "Checkpoint") -> None:

@@ -31,7 +31,7 @@ from tokenmill.models.origins import KnownModel, model_at, naming_job, positions
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.ports import is_built_in
-from tokenmill.tokens.origins import Vocabulary, check_same, describe_stated_names, shards_at, tokenizer_at
+from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.custom.trial import measure_losses
 from tokenmill.training.mtp_options import check_mtp_weight
@@ -86,7 +86,7 @@ def check_pretraining(options: object, request: EstimateRequest, *, key: str = "
     start = model_at(request.origins.get("checkpoint"))
     seq_len = getattr(options, "seq_len", 0)
     warnings = positions_warning(start, seq_len) if start and isinstance(seq_len, int) else ()
-    return Findings(warnings=warnings + describe_stated_names(tokenizers))
+    return Findings(warnings=warnings)
 
 
 def _check_custom_vocabulary(vocab_size: int, tokenizer: Vocabulary, option: str) -> None:
@@ -146,7 +146,7 @@ def check_training(
         _check_state(origins["checkpoint"], prefix)
     if start:
         _check_tokenizer(config, tokenizers, start, request.job, prefix)
-    warnings = describe_stated_names(tokenizers) + _describe_chunks(config, tokenizers, prefix)
+    warnings = _describe_chunks(config, tokenizers, prefix)
     warnings += _check_classes(config, 0 if tokenizer is None else tokenizer.size, request.job)
     warnings += _describe_order(config, origins.get("checkpoint"), prefix)
     warnings += _describe_idle_vocabulary(config, prefix, has_checkpoint=has_checkpoint)

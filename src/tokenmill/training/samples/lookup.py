@@ -207,7 +207,6 @@ class SampleLookup:
         if checkpoint.url not in self._scorers:
             self._scorers.clear()  # free the old model first, since two may not fit into memory
             self._scorers[checkpoint.url] = SampleScorer(checkpoint, device)
-        self._note(self._scorers[checkpoint.url].warning)
         return self._scorers[checkpoint.url]
 
     def _score(

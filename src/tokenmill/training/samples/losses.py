@@ -11,7 +11,7 @@ from torch import Tensor
 from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import build
 from tokenmill.kernels.cross_entropy import IGNORED
-from tokenmill.models.layers.named import changed_code_warning
+from tokenmill.models.layers.named import check_layer_code
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
@@ -27,15 +27,12 @@ class SampleScorer:
     """A checkpoint's model, loaded in the dtype of its weights to score samples.
 
     Raises:
-        ConfigError: the device does not exist, or the model needs code that is not allowed.
-
-    Attributes:
-        warning: a warning if the code of a custom layer has changed since training, and otherwise empty.
+        ConfigError: the device does not exist, or the model needs code that is not allowed or has changed.
     """
 
     def __init__(self, kept: KeptCheckpoint, device: str) -> None:
         checkpoint = without_mtp(Checkpoint(kept.url, kept.files))
-        self.warning = changed_code_warning(checkpoint.state, kept.url)
+        check_layer_code(checkpoint.state, kept.url)
         self._device = choose_device(device, 0)
         config = build(TransformerConfig, checkpoint.state.model, kept.url)
         names = [name for name in checkpoint.names if name.startswith("model.")]
