@@ -97,10 +97,10 @@ def _read_source(source: TaskSource, max_items: int, notes: list[str]) -> Iterat
     )
     if source.is_eval_data:  # validation rows may be named like a benchmark by chance
         manager.benchmarks.clear()
-    by_name: dict[str, list[Question]] = defaultdict(list)
-    file_names = set()
     else:  # validation files of one name are parts of one set, but files of --tasks are separate tasks
         manager.name_tasks(list_whole_files(source.items))
+    by_name: dict[str, list[Question]] = defaultdict(list)
+    file_names = set()
     for url in source.items:
         pieces = list_whole_files([url])
         if not pieces:
