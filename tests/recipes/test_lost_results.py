@@ -23,6 +23,6 @@ def test_typed_blocklist_fails_the_run_if_no_document_has_a_url(tmp_path):
         blocklist = "jobs.read.config.blocks.url.domains=[other.test]"
         tokenmill.run(tmp_path / "own.yaml", tmp_path / "run", [blocklist, *overrides], executor="local")
 
-    with pytest.raises(InputError, match=r"(?s)blocklists were not applied.*url_key=NAME"):
+    with pytest.raises(InputError, match=r"(?s)has checked no document.*url_key=NAME"):
         run()
     run("jobs.read.config.reader.url_key=link")

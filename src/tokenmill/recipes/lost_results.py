@@ -5,14 +5,15 @@ module when the driver returns. The jobs stay complete, so a command that accept
 unless it changes a job's config.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
-from tokenmill.errors import InputError, JobError
+from tokenmill.errors import JobError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.column_warnings import refuse_missing_columns
 from tokenmill.operations.language_warnings import refuse_lost_languages
+from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs
 from tokenmill.storage.names import COMMAND_JSON
@@ -53,19 +54,5 @@ def refuse_lost_results(recipe: Recipe, run_url: str, statuses: Sequence[JobStat
     report = {"run": {"recipe": recipe.name, "inputs": recipe.inputs}, "jobs": jobs}
     refuse_missing_columns(report)
     overrides = parse_overrides(storage.read_json(command_url)["overrides"])
-    typed_keys = [override.key for override in overrides]
-    refuse_lost_languages(report, typed_keys)
-    if any(key == "inputs.url_lists" or ".blocks.url." in key for key in typed_keys):
-        _refuse_unapplied_blocklists(counters_by_job)
-
-
-def _refuse_unapplied_blocklists(counters_by_job: Mapping[str, Mapping[str, float]]) -> None:
-    """Raise InputError if no document that reached the block ``url`` of a job has a URL."""
-    for job, counters in counters_by_job.items():
-        num_documents = counters.get("url/documents_in", 0)
-        if num_documents and counters.get("url/unjudged/no_url") == num_documents:
-            raise InputError(
-                "the blocklists were not applied, because no document has a URL",
-                where=f"job {job}",
-                fix=f"name the column with --set jobs.{job}.config.reader.url_key=NAME, or remove the lists",
-            )
+    refuse_lost_languages(report, [override.key for override in overrides])
+    refuse_unchecked_blocklists(report)
