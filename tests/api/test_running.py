@@ -234,8 +234,11 @@ def test_open_run_and_read_documents_raise_input_error_when_nothing_is_found():
 
 def test_read_documents_warns_or_raises_on_broken_records():
     Path("rows.jsonl").write_text('{"body": "a"}\n{"body": \n{"body": "b"}\n')
+    with pytest.raises(FormatError, match="max_broken_share=1"):
+        list(tokenmill.read_documents("rows.jsonl", text_key="body"))
     with pytest.warns(UserWarning, match=r"could not be read: 1; the first is .*rows\.jsonl"):
-        assert [each.text for each in tokenmill.read_documents("rows.jsonl", text_key="body")] == ["a", "b"]
+        documents = tokenmill.read_documents("rows.jsonl", text_key="body", max_broken_share=0.5)
+        assert [document.text for document in documents] == ["a", "b"]
     with pytest.raises(FormatError):
         list(tokenmill.read_documents("rows.jsonl", text_key="body", on_broken="stop"))
     Path("rows.jsonl").write_text('{"body": "a"}\n')

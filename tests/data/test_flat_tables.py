@@ -283,6 +283,17 @@ def test_generate_output_table_has_the_input_columns_plus_model_answer(target):
     assert load(target) == [row | {"answer": 12, "model_answer": "So."}]
 
 
+@pytest.mark.parametrize("target", ["out.jsonl", "out.jsonl.gz"])
+def test_generate_output_in_json_lines_has_the_results(target):
+    results = [{"prompt": "Why?", "text": "So.", "finish_reason": "stop"}]
+    _write_answers(target, [], results, "")
+    assert load(target) == results
+
+
+def test_generate_refuses_prompts_that_are_given_in_two_ways():
+    assert "both as arguments and with --file" in invoke("generate model Why? --file in.csv", 1)
+
+
 def test_block_annotation_gets_a_prefix_instead_of_overwriting_a_user_column():
     save([{"text": "The weather is fine, and we are going for a walk.", "language": "mine"}], "in.jsonl")
     write_recipe("data.pipeline", blocks=[{"kind": "language", "languages": []}])
@@ -369,13 +380,12 @@ def test_dedup_filter_numbers_tsv_rows_like_the_older_release_that_wrote_signatu
     assert [each.text for each in tokenmill.read_documents("runs/dedup:dedup.rejected")] == ["same"]
 
 
-def test_multi_column_dedup_respects_empty_cells_and_warns_of_lost_integer_digits():
-    rows = [{"a": "x", "b": ""}, {"a": "", "b": "x"}, {"a": "x", "b": "", "n": [10**23 + 1]}]
+def test_multi_column_dedup_respects_empty_cells():
+    rows = [{"a": "x", "b": ""}, {"a": "", "b": "x"}, {"a": "x", "b": ""}]
     save(rows, "in.jsonl")
     output = invoke("run dedup --data in.jsonl --text-column a b --keep-columns -o out.jsonl")
     assert load("out.jsonl") == rows[:2]
     assert "similar rows count too" in output
-    assert "16 digits, in 1 document" in output
 
 
 def test_column_named_text_survives_a_round_trip_when_another_is_the_text_column():

@@ -1,6 +1,7 @@
 """The splits of a data set in a folder, compared with those that ``datasets`` finds."""
 
 import json
+import random
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -156,3 +157,35 @@ def test_readme_with_invalid_front_matter_is_not_used_as_a_data_set_card(tmp_pat
     write_files(tmp_path, "train.csv test.csv")
     (tmp_path / "README.md").write_text("---\ntitle: [Parcels\n---\n")
     assert list_paths(tmp_path, "#heldout=skip") == ["README.md", "train.csv"]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("num_folders", [20, pytest.param(400, marks=pytest.mark.slow)])
+def test_splits_of_generated_folders_have_the_files_that_datasets_finds(tmp_path, num_folders):
+    load = pytest.importorskip("datasets.load")
+    rng = random.Random(0)
+    places = ["", "", "", "train/", "test/", "more/"]
+    stems = ["train", "train_2", "test", "dev", "stats", "sources", "metadata"]
+    endings = [".jsonl", ".jsonl", ".json", ".csv", ".parquet", ".txt"]
+    num_compared = 0
+    for number in range(num_folders):
+        names = ["".join(map(rng.choice, (places, stems, endings))) for _ in range(rng.randint(2, 5))]
+        folder = write_files(tmp_path / str(number), " ".join(names))
+        try:
+            module = load.LocalDatasetModuleFactory(str(folder)).get_module()
+        except ValueError:  # its splits have different formats, which only tokenmill accepts
+            continue
+        num_compared += 1
+        for split, files in module.builder_configs_parameters.builder_configs[0].data_files.items():
+            assert [file.url for file in list_input(f"{folder}#split={split}")] == sorted(set(files)), names
+    assert num_compared > num_folders // 2
+
+
+def test_card_that_divides_text_files_needs_the_same_input_option(tmp_path):
+    (tmp_path / "README.md").write_text(
+        "---\nconfigs:\n- {config_name: default, sample_by: paragraph}\n---\n"
+    )
+    (tmp_path / "train.txt").write_text("a\n\nb\n")
+    with pytest.raises(ConfigError, match="add #sample_by=paragraph"):
+        read_texts(f"{tmp_path}#split=train")
+    assert read_texts(f"{tmp_path}#split=train#sample_by=paragraph") == ["a", "b"]

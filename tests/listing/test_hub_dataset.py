@@ -59,10 +59,10 @@ def test_hub_data_set_lists_the_files_of_the_chosen_config_and_split(hub, names,
 
 
 def test_hub_data_set_listing_logs_the_splits_and_file_types_it_omits(hub, caplog):
-    commit(hub, "train.csv test.csv notes.txt")
+    commit(hub, "train.csv test.csv train.txt")
     list_input(NAME)
     assert "#split=train+test" in caplog.text
-    assert "not .txt" in caplog.text
+    assert "To read train.txt too" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from tokenmill.errors import FixScope, FormatError, InputError
 from tokenmill.inputs.finder import InputFinder
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.graph import source_of
-from tokenmill.run_folder.jobs.job import Piece, Recipe
+from tokenmill.run_folder.jobs.job import Piece, Recipe, Tolerance
 from tokenmill.run_folder.jobs.plan import cut
 from tokenmill.run_folder.ledger import input_files
 
@@ -30,7 +30,9 @@ _INPUT = "documents"
 def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Iterator[Document]:
     """Return an iterator over the documents at one or more paths, read as a job would read them.
 
-    Records that are broken or skipped are counted in one warning after the last document.
+    Records that are broken or skipped are counted in one warning after the last document. As in a job, it is
+    an error if over 1 % of the records are broken, or if a file ends too early. ``max_broken_share`` sets
+    another limit.
 
     Args:
         paths: a file in any input format, a folder, a glob, a URL, ``RUN:job.port``, or a run folder. A run
@@ -46,7 +48,8 @@ def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Itera
     options = yaml_values.build(readers.ReaderConfig, reader, _WHERE)
     path_list = paths if isinstance(paths, list | tuple) else [paths]
     path_texts = [path_text(path, _WHERE) for path in path_list]
-    return read_pieces(find_pieces(path_texts), options)
+    accepts_loss = "max_broken_share" in reader or reader.get("on_broken") == "count"
+    return read_pieces(find_pieces(path_texts), options, accepts_loss=accepts_loss)
 
 
 def find_pieces(texts: Sequence[str]) -> list[Piece]:
@@ -62,8 +65,14 @@ def find_pieces(texts: Sequence[str]) -> list[Piece]:
     return [piece for shard in shards for piece in shard]
 
 
-def read_pieces(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Iterator[Document]:
-    """Yield the documents of ``pieces``, and at the end warn about records that could not be read."""
+def read_pieces(
+    pieces: Sequence[Piece], options: readers.ReaderConfig, *, accepts_loss: bool = False
+) -> Iterator[Document]:
+    """Yield the documents of ``pieces``, and at the end warn about records that could not be read.
+
+    Raises:
+        FormatError: more is lost than a job tolerates by default, and ``accepts_loss`` is not set.
+    """
     problems: list[str] = []
     num_problems = 0
 
@@ -80,6 +89,8 @@ def read_pieces(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Itera
     try:
         yield from readers.read_documents(pieces, options, account)
         account.check_encodings(_WHERE)
+        if not accepts_loss:
+            _check_loss(account, problems)
     except (InputError, FormatError) as error:
         error.scope_fix(FixScope(arguments="reader"))
         raise
@@ -94,4 +105,17 @@ def read_pieces(pieces: Sequence[Piece], options: readers.ReaderConfig) -> Itera
     if problems:
         warnings.warn(
             f"records that could not be read: {num_problems:,}; the first is {problems[0]}", stacklevel=2
+        )
+
+
+def _check_loss(account: readers.Account, problems: Sequence[str]) -> None:
+    """Raise FormatError if a file is truncated, or if more is broken than a job tolerates by default."""
+    share = Tolerance().broken_share
+    if "cut_off" in account.broken or account.exceeds(share):
+        raise FormatError(
+            "too much of the input cannot be read",
+            where=_WHERE,
+            expected=f"whole files, with at most {share:.0%} of broken records",
+            got="; ".join([f"{account.count_broken().total():,} broken", *problems]),
+            fix="repair the input, or continue without the missing records: max_broken_share=1",
         )

@@ -26,7 +26,6 @@ from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.output_files import is_recorded_content, record_content
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.storage.temporary import temporary_folder
 
 __all__: list[str] = []
 
@@ -129,11 +128,12 @@ def _refuse_other_data(run_dir: str, path: str) -> None:
 def write_items_file(run_dir: str, path: str) -> None:
     """Write a run's items to ``path``, in the format that its extension names, and print any notes."""
     evaluated = read_items(run_dir)
-    with temporary_folder("tokenmill-items-") as folder:
-        staged = str(folder / f"items.{find_format(path)}")
-        _, notes = write_rows(staged, list(list_rows(evaluated.items, evaluated.models)))
-        record_content(run_dir, staged)
+
+    def prepare_replacing(sha256: str) -> None:
+        record_content(run_dir, sha256)
         _refuse_other_data(run_dir, path)  # the user may have edited the file during the evaluation
-        storage.copy_atomic(staged, storage.absolute(path))
+
+    rows = list(list_rows(evaluated.items, evaluated.models))
+    _, notes = write_rows(path, rows, before_renaming=prepare_replacing)
     for note in notes:
         print_warning(f"note: {path}: {note}")

@@ -4,31 +4,38 @@ The commands call ``check_output_file`` before the run starts, so that a mistake
 ``write_output_file`` once the run is complete.
 """
 
+import contextlib
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.api.documents import find_pieces, read_pieces
 from tokenmill.base.system import count_cores
+from tokenmill.config import yaml_values
 from tokenmill.data.batches import cut_batches
 from tokenmill.data.document import is_documents_file, to_line
 from tokenmill.data.flat_tables.shards import TableShard
 from tokenmill.data.flat_tables.stored_rows import (
     DocumentFields,
+    EmptyTable,
     ListedLines,
     OwnColumns,
     StoredFrames,
     cut_stored_file,
 )
 from tokenmill.data.flat_tables.writing import FORMATS, SHEET_FORMATS, find_format, write_table
+from tokenmill.data.formats.column_types import FIXED
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.errors import ConfigError
+from tokenmill.data.rows import has_rows, read_column_names
+from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
 from tokenmill.run_folder.output_files import record_output_file
 from tokenmill.run_folder.quota.intermediates import releases
+from tokenmill.run_folder.reading import folders_of
+from tokenmill.storage.paths import is_description
 
 __all__: list[str] = []
 
@@ -69,6 +76,12 @@ def check_table_file(path: str, option: str) -> None:
     if not find_format(path):
         fix = f"{option} {shlex.quote(os.path.splitext(path)[0].removesuffix('.jsonl') + '.jsonl')}"
         raise ConfigError("this format cannot be written", where=where, expected=", ".join(FORMATS), fix=fix)
+    check_writable(path, option)
+
+
+def check_writable(path: str, option: str) -> None:
+    """Raise ConfigError if ``path`` is in a local folder that you may not write to."""
+    where = f"{option} {shlex.quote(path)}"
     if storage.is_local(path):
         folder = next(parent for parent in Path(storage.absolute(path)).parents if os.path.exists(parent))
         if not (folder.is_dir() and os.access(folder, os.W_OK)):
@@ -116,10 +129,14 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
     record_output_file(run_dir, path)
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
+    has_own_columns = keeps_columns or file_format in SHEET_FORMATS
+    if has_own_columns and next(read_pieces(pieces, ReaderConfig(duplicate_ids="ignore")), None) is None:
+        empty_table = EmptyTable(_read_input_columns(run_dir))
+        return write_table(path, lambda: [empty_table])
 
     def list_shards() -> Iterator[TableShard]:
         for part in _cut_pieces(pieces):
-            if keeps_columns or file_format in SHEET_FORMATS:
+            if has_own_columns:
                 yield OwnColumns(part)
             else:
                 yield DocumentFields(part, is_parquet=file_format == "parquet")
@@ -127,6 +144,22 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
     num_bytes = sum(piece.num_bytes for piece in pieces)
     num_workers = min(count_cores(), _MAX_WORKERS) if num_bytes >= _MIN_PARALLEL_BYTES else 1
     return write_table(path, list_shards, num_workers=num_workers)
+
+
+def _read_input_columns(run_dir: str) -> list[str]:
+    """Return the columns for a result without rows: those of the run's first input table, if it has one."""
+    for folder in folders_of(run_dir).values():
+        reader = folder.job.config.get("reader")
+        if not isinstance(reader, Mapping) or "writer" not in folder.job.config:
+            continue
+        config = yaml_values.build(ReaderConfig, reader, f"job {folder.job.name}")
+        pieces = folder.list_planned_pieces(config.input or next(iter(folder.job.inputs)))
+        for piece in pieces:
+            if has_rows(piece.name) and not is_description(piece.name):
+                with contextlib.suppress(TokenmillError):  # the input may have been deleted since
+                    return read_column_names(piece, config) or list(FIXED)
+                break
+    return list(FIXED)
 
 
 def _cut_pieces(pieces: Sequence[Piece]) -> Iterator[StoredFrames | ListedLines]:

@@ -126,15 +126,17 @@ def generate(
     """Continue or answer prompts with a model."""
     options = GenerateOptions(**vars(text_options))  # callers written for earlier releases pass TextOptions
     output_path = options.output_file
-    if output_path and storage.exists(output_path):
-        raise InputError(
-            "the output file already exists", where=output_path, fix="choose another name, or remove it"
-        )
+    if output_path:
+        _check_output_path(output_path)
     if prompts and file:
-        print_note("warning: --file is not read, because prompts are given as arguments")
+        raise InputError(
+            "prompts are given both as arguments and with --file",
+            where=f"--file {file}",
+            fix="omit the arguments, or omit --file; to put an instruction before each prompt: --system TEXT",
+        )
     if not prompts:
         options = _use_trained_column(model, file, options)
-    rows = _read_rows("" if prompts else file, options)
+    rows = _read_rows(file, options)
     inputs: list[str | Conversation] = list(prompts or _take_prompts(rows, file, options))
     inputs, choice = _choose_prompts(inputs, options, is_chat=chat)
     with importing_engine(output):
@@ -157,6 +159,17 @@ def generate(
         print_accepted(batcher, model_options)
 
 
+def _check_output_path(path: str) -> None:
+    """Raise an error before any answer is generated, unless ``path`` is a new file that can be written."""
+    from tokenmill.api.output_file import check_writable
+
+    if storage.exists(path):
+        raise InputError(
+            "the output file already exists", where=path, fix="choose another name, or remove it"
+        )
+    check_writable(path, "--output")
+
+
 def _write_answers(
     output_path: str, rows: Sequence[dict[str, Any]], results: Sequence[dict[str, Any]], file: str
 ) -> None:
@@ -165,8 +178,7 @@ def _write_answers(
     from tokenmill.data.row_layout import RowLayout, find_free_name
 
     if find_format(output_path) not in (*SHEET_FORMATS, "parquet"):
-        lines = [json.dumps(result, ensure_ascii=False) + "\n" for result in results]
-        storage.write_atomic(storage.absolute(output_path), "".join(lines).encode())
+        write_rows(output_path, [(result, RowLayout()) for result in results])
         return
     source_format = find_type(file).format if rows else ""
     rows = rows or [{"prompt": result["prompt"]} for result in results]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.data.flat_tables.formulas import escape_formula
+from tokenmill.data.formats.formulas import escape_formula
 from tokenmill.errors import ConfigError, InputError
 
 __all__: list[str] = []

@@ -87,6 +87,8 @@ class FolderConfig:
     """Identifier of the licence to state in the dataset card."""
     private: bool = added(True)
     """Whether the Hub repository is private. An existing one with the other visibility is refused."""
+    allow_uncleaned: bool = added(False)
+    """Publish documents from before their run's PII removal, removal of secrets or decontamination."""
 
 
 @role("dataset")

@@ -22,6 +22,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
+from tokenmill.data.formats.json_tables import WholeTableError
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
@@ -189,6 +190,8 @@ def read_rows_or_skip(
 
 
 def _describe_columns(error: MissingColumnError) -> str:
+    if isinstance(error, WholeTableError):
+        return f"({error.what}); {error.fix}"
     return f"(its columns: {shorten(error.got)}); to read one: --text-column NAME"
 
 

@@ -18,6 +18,7 @@ from tokenmill.data.row_layout import RowLayout, find_free_name
 from tokenmill.errors import InputError
 from tokenmill.listing.file_columns import Partition, load_columns
 from tokenmill.listing.file_types import ROW_FORMATS, find_type
+from tokenmill.listing.options import TEXT_UNITS
 from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []
@@ -44,6 +45,14 @@ def configure_reader(piece: Piece, config: ReaderConfig) -> ReaderConfig:
             expected="CSV, TSV or Excel",
             fix="remove #columns, or pass this file as a separate path",
         )
+    if columns.field and is_table and file_format != "jsonl":
+        raise InputError(
+            "#field can be used only for JSON files",
+            where=piece.url,
+            fix="remove #field, or pass this file as a separate path",
+        )
+    if columns.sample_by:
+        config = replace(config, text_unit=TEXT_UNITS[columns.sample_by])
     if not columns.text:
         return config
     if not config.text_key:

@@ -344,6 +344,7 @@ def open_piece(piece: Piece) -> Iterator[tuple[BinaryIO, Piece]]:
         file.seek(0)
         end = size if end is None else min(end, size)
         yield file, replace(piece, start=min(piece.start, end), end=end, num_bytes=size)
+        storage.check_version(piece.url, piece.version)  # a local file may have been overwritten meanwhile
 
 
 def _check_ids(

@@ -62,6 +62,10 @@ class RowLayout(NamedTuple):
     """Whether the text was joined by ``formats.text_cells``, and not by ``formats.earlier_rows``."""
     nan_columns: tuple[str, ...] = ()
     """The Parquet or Arrow columns that had a NaN in the row's batch. A NaN is stored as null."""
+    escaped: tuple[str, ...] = ()
+    """The CSV columns whose cell or name was escaped with an apostrophe (see ``formats.formulas``)."""
+    big_integers: tuple[str, ...] = ()
+    """The paths to the JSON integers that are stored as strings (see ``formats.big_integers``)."""
 
     def open(self) -> "RowLayout":
         """Return a copy of the layout for a job that may change the row's values.
@@ -90,7 +94,7 @@ def load_layout(text: str) -> RowLayout | None:
     """Parse the JSON from ``dump_layout``, or return None if the text is not a valid layout."""
     try:
         fields = orjson.loads(text)
-        for name in ("columns", "nested", "text_from", "nan_columns"):
+        for name in ("columns", "nested", "text_from", "nan_columns", "escaped", "big_integers"):
             fields[name] = tuple(map(str, fields.get(name, ())))
         for name in ("places", "moved", "spellings", "types", "number_formats"):
             fields[name] = tuple((str(key), str(value)) for key, value in fields.get(name, ()))

@@ -8,10 +8,11 @@ the document made from it. ``read_rows`` counts broken records and continues. ``
 error instead, because a benchmark, a file of prompts or a removal list must not lose a single row.
 """
 
+import contextlib
 import io
 import logging
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
@@ -56,7 +57,7 @@ class Row(NamedTuple):
 
 def read_rows(
     pieces: Iterable[Piece], config: ReaderConfig | None = None, account: Account | None = None
-) -> Iterator[Row]:
+) -> Generator[Row]:
     """Yield the rows of the given pieces of files.
 
     For a format without rows, each document becomes a row with the single column ``text``. ``text_key`` only
@@ -77,6 +78,14 @@ def read_row_batches(
     config = replace(config or ReaderConfig(), metadata_keys=None, duplicate_ids="ignore")
     for batch in read_batches(pieces, config, account or Account(), form="rows", max_documents=max_rows):
         yield list(map(_unwrap_row, batch))
+
+
+def read_column_names(piece: Piece, config: ReaderConfig) -> list[str]:
+    """Return the columns of a file's first row, or those of its header if it has no rows."""
+    header: list[str] = []
+    with contextlib.closing(read_rows([piece], config, Account(on_header=header.extend))) as rows:
+        first_row = next(rows, None)
+    return header if first_row is None else list(first_row.values)
 
 
 def _unwrap_row(document: Document) -> Row:

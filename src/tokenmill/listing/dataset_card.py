@@ -90,6 +90,17 @@ def choose_config(configs: Mapping[str, DatasetConfig], name: str, where: str) -
     return configs[name]
 
 
+def check_sample_by(config: DatasetConfig, given: str, where: str) -> None:
+    """Raise ConfigError if a configuration divides its text files into rows, and the input does not."""
+    declared = config.get("sample_by")
+    if declared in ("line", "paragraph") and not given:
+        raise ConfigError(
+            f"the data set's README.md makes each {declared} of its text files a row",
+            where=where,
+            fix=f"add #sample_by={declared} to the input; for one document per file: #sample_by=document",
+        )
+
+
 def find_data_folder(config: DatasetConfig) -> str:
     """Return a configuration's ``data_dir`` within the data set, or "" for the top folder."""
     return _normalize(str(config.get("data_dir") or ""))

@@ -24,7 +24,7 @@ from tokenmill.listing.dataset_card import DatasetConfig
 from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.listing.input_files import short_names
 from tokenmill.listing.options import ALL_SPLITS, InputOptions
-from tokenmill.listing.split_names import SPLIT_WORDS, Splits, find_split, splits_by_name
+from tokenmill.listing.split_names import SPLIT_WORDS, Splits, find_split, join_file_names, splits_by_name
 from tokenmill.storage import FileInfo, paths
 from tokenmill.storage.hub import HubPath, fixed_folder
 
@@ -34,6 +34,11 @@ _DATA = re.compile(
     r"\.(parquet|arrow|jsonl|ndjson|json|csv|tsv|txt|warc|wet|zip|tar)(?:\.(?:gz|zst|bz2|xz))?$"
 )
 """Extensions of the formats that ``datasets`` reads. They differ slightly from tokenmill's formats."""
+_FAVOURITES = ("csv", "json", "jsonl", "arrow", "parquet")
+"""The extensions that ``datasets`` prefers among equally frequent ones, with the best last."""
+_SAME_FORMAT = {"jsonl": "json", "ndjson": "json", "tsv": "csv"}
+_METADATA_FILES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
+"""Files that describe a data set's other files, and decide its format only if there are no others."""
 _DATASET_DICT = "dataset_dict.json"
 _log = logging.getLogger("tokenmill.driver")
 
@@ -90,6 +95,7 @@ def list_chosen_files(folder: DatasetFolder, options: InputOptions) -> list[File
         InputError: the folder has no data files.
     """
     config = dataset_card.choose_config(dataset_card.read_configs(folder.url), options.config, folder.where)
+    dataset_card.check_sample_by(config, options.sample_by, folder.where)
     if options.validation and not options.split:
         return _list_with_validation(folder, config) or _list_splits(folder, config, "")
     return _list_splits(folder, config, options.split)
@@ -124,8 +130,11 @@ def _list_splits(folder: DatasetFolder, config: DatasetConfig, names: str) -> li
         return _list_declared_splits(folder, splits, names)
     subfolder = dataset_card.find_data_folder(config)
     files = {path.removeprefix(f"{subfolder}/"): file for path, file in folder.list_below(subfolder).items()}
-    splits = read_saved_splits(files) or splits_by_name(list_data_paths(files, folder.where))
-    chosen = {path for name in _choose_splits(splits, names, folder.where) for path in splits[name]}
+    saved_splits = read_saved_splits(files)
+    splits = saved_splits or splits_by_name(list_data_paths(files, folder.where))
+    chosen: set[str] = set()
+    for name in _choose_splits(splits, names, folder.where):
+        chosen.update(splits[name] if saved_splits else _select_main_format(splits[name], folder.where))
     return [files[path] for path in sorted(chosen)]
 
 
@@ -196,20 +205,16 @@ def _choose_splits(splits: Splits, names: str, where: str) -> list[str]:
 
 
 def list_data_paths(known: Iterable[str], where: str) -> list[str]:
-    """Return the paths of the files in the most frequent data format.
-
-    ``datasets`` also reads only that format of a data set.
+    """Return the paths of the files that have a data format.
 
     Raises:
         InputError: there are no data files.
     """
     candidates = [path for path in known if not is_ignored(path)]
-    format_by_path = {path: match[1] for path in candidates if (match := _DATA.search(path.lower()))}
-    if not format_by_path:  # try the formats that only tokenmill reads, such as Excel workbooks
-        format_by_path = {
-            path: find_type(path).extension for path in candidates if find_type(path).format in ROW_FORMATS
-        }
-    if not format_by_path:
+    data_paths = [path for path in candidates if _DATA.search(path.lower())]
+    if not data_paths:  # try the formats that only tokenmill reads, such as Excel workbooks
+        data_paths = [path for path in candidates if find_type(path).format in ROW_FORMATS]
+    if not data_paths:
         conversion = (
             "use the Hub's Parquet conversion: hf://datasets/OWNER/NAME@refs/convert/parquet/CONFIG/SPLIT"
         )
@@ -218,17 +223,29 @@ def list_data_paths(known: Iterable[str], where: str) -> list[str]:
             where=where,
             fix=conversion if storage.is_hub(where) else "omit #split and #config, or name a subfolder",
         )
-    counts = Counter(format_by_path.values())
-    # In a tie, Parquet wins, and otherwise the first format in alphabetical order.
-    main_format = max(sorted(counts), key=lambda name: (counts[name], name == "parquet"))
-    if len(counts) > 1:
+    return data_paths
+
+
+def _select_main_format(split_paths: Sequence[str], where: str) -> list[str]:
+    """Return the files of a split that have its most frequent format, as ``datasets`` reads only those."""
+    extensions = {path: find_type(path).extension for path in split_paths}
+    deciding_paths = [path for path in split_paths if os.path.basename(path) not in _METADATA_FILES]
+    counts = Counter(extensions[path] for path in deciding_paths or split_paths)
+
+    def rank(extension: str) -> tuple[int, int, str]:
+        return counts[extension], _FAVOURITES.index(extension) if extension in _FAVOURITES else -1, extension
+
+    main_extension = max(counts, key=rank)
+    formats = {path: _SAME_FORMAT.get(extension, extension) for path, extension in extensions.items()}
+    main_format = _SAME_FORMAT.get(main_extension, main_extension)
+    if other_paths := [path for path in split_paths if formats[path] != main_format]:
         _log.warning(
-            "%s: only .%s files are read, not .%s",
+            "%s: as in datasets, the split consists of its .%s files. To read %s too, name them as inputs",
             where,
-            main_format,
-            ", .".join(sorted({*counts} - {main_format})),
+            main_extension,
+            join_file_names(other_paths),
         )
-    return [path for path, name in format_by_path.items() if name == main_format]
+    return [path for path in split_paths if formats[path] == main_format]
 
 
 def is_ignored(path: str) -> bool:

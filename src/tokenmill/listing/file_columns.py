@@ -15,6 +15,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -29,6 +30,9 @@ _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 _INTEGER = re.compile(r"-?[0-9]{1,10}")
 _INT32 = range(-(1 << 31), 1 << 31)
 _MAX_CACHED = 256
+_FILE_OPTIONS = ("text", "columns", "field", "sample_by")
+"""The options of an input that say how each of its files is read."""
+_get_file_options = attrgetter(*_FILE_OPTIONS)
 PartitionTexts = Mapping[str, str | None]
 """Each partition column's value as it is written in the folder name, or None for a null."""
 
@@ -52,6 +56,10 @@ class FileColumns(NamedTuple):
     names: tuple[str, ...] = ()
     """The names of all columns of a table without a header."""
     partitions: tuple[Partition, ...] = ()
+    field: str = ""
+    """The key or dotted path under which a JSON file holds its rows."""
+    sample_by: str = ""
+    """The unit of a text file that becomes a row. If empty, the job's reader decides."""
 
 
 @functools.lru_cache(maxsize=_MAX_CACHED)
@@ -62,6 +70,8 @@ def load_columns(stored: str) -> FileColumns:
         text=tuple(fields.get("text", ())),
         names=tuple(fields.get("names", ())),
         partitions=tuple(Partition(*row) for row in fields.get("partitions", ())),
+        field=fields.get("field", ""),
+        sample_by=fields.get("sample_by", ""),
     )
 
 
@@ -112,7 +122,7 @@ def name_single_files(text: str, files: Sequence[FileInfo]) -> dict[str, str]:
         # The new path may name only partition columns for which this file has a folder.
         own_partitions = _parse_partitions(paths.plain_url(file.url))
         names = join_names(name for name in partitions_by_url.get(file.url, ()) if name in own_partitions)
-        new_options = {"text": options.text, "columns": options.columns, "partitions": names}
+        new_options = {name: getattr(options, name) for name in _FILE_OPTIONS} | {"partitions": names}
         suffix = "".join(f"#{key}={value}" for key, value in new_options.items() if value)
         path_by_url[file.url] = file.url + suffix
     return path_by_url
@@ -120,15 +130,21 @@ def name_single_files(text: str, files: Sequence[FileInfo]) -> dict[str, str]:
 
 def _dump_columns(options: InputOptions, partitions: Sequence[Partition]) -> str:
     """Encode a file's columns as JSON text, or as "" if the input adds no column information."""
-    if not (options.text or options.columns or partitions):
+    if not (partitions or any(_get_file_options(options))):
         return ""
-    fields = {"text": split_names(options.text), "names": split_names(options.columns)}
-    non_empty = {name: value for name, value in {**fields, "partitions": partitions}.items() if value}
+    columns = FileColumns(
+        text=split_names(options.text),
+        names=split_names(options.columns),
+        partitions=tuple(partitions),
+        field=unquote(options.field),
+        sample_by=options.sample_by,
+    )
+    non_empty = {name: value for name, value in columns._asdict().items() if value}
     return json.dumps(non_empty, separators=(",", ":"))
 
 
 def _check_same_columns(first: InputOptions, second: InputOptions, url: str, where: str) -> None:
-    if (first.text, first.columns) != (second.text, second.columns):
+    if _get_file_options(first) != _get_file_options(second):
         raise InputError(
             "the same file is listed twice, with different column options",
             where=where,

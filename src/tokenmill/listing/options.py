@@ -6,9 +6,9 @@ YAML or a POSIX shell, and it is never sent to a server as part of a URL.
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote, unquote
 
 from tokenmill import storage
@@ -22,6 +22,12 @@ SKIP_HELDOUT = "#heldout=skip"
 _OPTIONS = re.compile(r"(?:#[a-z_]+=[^#/]*)+$")
 _NUMBERS = {"first": int, "share": float, "seed": int, "folders": int}
 _COLUMN_LISTS = ("text", "columns", "partitions")
+TEXT_UNITS: Mapping[str, Literal["line", "paragraph", "file"]] = {
+    "line": "line",
+    "paragraph": "paragraph",
+    "document": "file",
+}
+"""The reader's ``text_unit`` for each value of ``#sample_by``, which has the names of ``datasets``."""
 _IMPLEMENTATIONS = ("auto", "tokenmill", "transformers")
 
 
@@ -60,6 +66,10 @@ class InputOptions:
     """The column that holds the text, or several joined by ``+``. It overrides the reader's setting."""
     columns: str = ""
     """The names of all columns of a CSV file or a workbook without a header, joined by ``+``."""
+    field: str = ""
+    """The key or dotted path under which a JSON file holds its rows."""
+    sample_by: str = ""
+    """The unit of a text file that becomes a row: ``line``, ``paragraph`` or ``document``."""
     partitions: str = ""
     """The partition columns, joined by ``+``.
 
@@ -121,6 +131,8 @@ def _parse_value(name: str, text: str, where: str) -> object:
         raise values.unknown("value of heldout", text, ("skip",), where)
     if name == "unit" and text != "repository":
         raise values.unknown("unit", text, ("repository",), where)
+    if name == "sample_by" and text not in TEXT_UNITS:
+        raise values.unknown("value of sample_by", text, TEXT_UNITS, where)
     if name in _COLUMN_LISTS:
         _check_column_names(name, text, where)
     if not _is_valid_value(name, text):

@@ -19,7 +19,6 @@ from tokenmill.run_folder.lineage import list_nearby_runs
 __all__: list[str] = []
 
 _FOLDER = "output_files"
-_BLOCK_BYTES = 1 << 20
 
 
 def record_output_file(run_url: str, path: str) -> None:
@@ -39,22 +38,13 @@ def list_output_files(run_url: str) -> list[str]:
     return sorted(os.fsdecode(storage.read_bytes(storage.join(folder, name))) for name in names)
 
 
-def record_content(run_url: str, url: str) -> None:
+def record_content(run_url: str, sha256: str) -> None:
     """Record the content hash of a file that a command has made from the results of a run."""
-    storage.write_atomic(storage.join(storage.absolute(run_url), _FOLDER, _name_content_record(url)), b"")
+    storage.write_atomic(storage.join(storage.absolute(run_url), _FOLDER, f"{sha256}.content"), b"")
 
 
 def is_recorded_content(run_url: str, url: str) -> bool:
     """Return whether a file's content hash is recorded in a run, or in a run in the same folder."""
-    name = _name_content_record(url)
+    name = f"{storage.sha256_of(url)}.content"
     runs = list_nearby_runs([storage.absolute(run_url)])
     return any(storage.exists(storage.join(run, _FOLDER, name)) for run in runs)
-
-
-def _name_content_record(url: str) -> str:
-    """Return the name of the record for a file's content: its SHA-256, followed by ``.content``."""
-    digest = hashlib.sha256()
-    with storage.open_input(url) as file:
-        while block := file.read(_BLOCK_BYTES):
-            digest.update(block)
-    return f"{digest.hexdigest()}.content"

@@ -12,10 +12,15 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.api.objects.arguments import store_input, store_tasks
 from tokenmill.api.objects.store import open_store
+from tokenmill.api.output_file import write_output_file
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.rows import find_whole_piece
 from tokenmill.errors import ConfigError, IdentityError, InputChangedError, InputError
 
 pd = pytest.importorskip("pandas")
 pa = pytest.importorskip("pyarrow")
+pq = pytest.importorskip("pyarrow.parquet")
 datasets = pytest.importorskip("datasets")
 
 RECIPE = """
@@ -44,7 +49,8 @@ def here(tmp_path, monkeypatch):
 
 def read_back(table):
     with open_store() as store:
-        return [json.loads(line) for line in Path(store_input(table, "data", store)).read_text().splitlines()]
+        piece = find_whole_piece(store_input(table, "data", store))
+        return [row for _, row in read_chat_rows([piece], ReaderConfig(), {}, Account())]
 
 
 def clean(data, run_dir="run", **options):
@@ -132,9 +138,45 @@ def test_dataframe_cells_are_converted_to_plain_json_values():
         }
     )
     first, second = read_back(frame)
-    expected = '[3, 0.5, 1, "spam", "2024-01-02T00:00:00", [1, 2], "x"]'
+    expected = '[3, 0.5, 1, "spam", "2024-01-02 00:00:00", [1, 2], "x"]'
     assert json.dumps(list(first.values())) == expected
     assert second == dict.fromkeys(first)
+
+
+@pytest.mark.slow_except("frame")
+@pytest.mark.parametrize("kind", ["frame", "arrow", "dataset"])
+def test_table_gives_the_rows_and_column_types_of_its_parquet_file(kind):
+    columns = {
+        "text": ["a", "b", "c"],
+        "score": np.array([0.6, 0.7, 0.8], "float32"),
+        "count": [1, None, 3],
+        "label": [0, 1, 0],
+        "day": pd.to_datetime(["2024-01-02"] * 3),
+    }
+    table = pd.DataFrame(columns).iloc[[2, 0, 1]]
+    if kind == "dataset":
+        table = datasets.Dataset.from_pandas(table).cast_column(
+            "label", datasets.ClassLabel(names=["x", "y"])
+        )
+    table.to_parquet("rows.parquet")
+    if kind == "arrow":
+        table = pq.read_table("rows.parquet")
+    for name, data in ("file", "rows.parquet"), ("object", table):
+        clean(data, name, blocks=[{"kind": "where", "condition": "score >= 0.7"}])
+        write_output_file(name, f"{name}.parquet", keeps_columns=True)
+    result = pq.read_table("object.parquet")
+    assert result.equals(pq.read_table("file.parquet"), check_metadata=True)
+    assert (result.column_names, result["text"].to_pylist()) == (list(columns), ["c", "b"])
+
+
+def test_numpy_dates_and_narrow_floats_keep_their_values_in_rows_without_column_types():
+    moment = np.datetime64("2024-01-01T00:00:00", "ns")
+    row = {"at": moment, "all": np.array([moment, "NaT"], moment.dtype), "score": np.float32(0.7)}
+    expected = {"at": "2024-01-01T00:00:00", "all": ["2024-01-01T00:00:00", None], "score": 0.7}
+    assert read_back([row]) == [expected]
+    mixed = pd.DataFrame({"answer": [1, "two"], "score": np.float32(0.7)})
+    assert read_back(mixed) == [{"answer": 1, "score": 0.7}, {"answer": "two", "score": 0.7}]
+    assert read_back(pd.DataFrame({"options": [{}]})) == [{"options": {}}]
 
 
 def test_hf_dataset_is_stored_as_it_iterates_with_class_labels_as_names():
@@ -161,7 +203,7 @@ def test_arrow_tables_do_not_add_null_keys_to_chat_messages():
 def test_dict_of_tables_gives_evaluation_tasks_named_after_its_keys():
     with open_store() as store:
         paths = store_tasks({"pets": ROWS, "few": pd.DataFrame(ROWS[:1])}, store)
-        assert [Path(path).name for path in paths] == ["pets.jsonl", "few.jsonl"]
+        assert [Path(path).name for path in paths] == ["pets.jsonl", "few.parquet"]
         assert store_tasks(["piqa", Path("mine.csv")], store) == ["piqa", "mine.csv"]
     with open_store("a,b") as store, pytest.raises(ConfigError, match="without a comma"):
         store_tasks(ROWS, store)

@@ -14,13 +14,17 @@ from tokenmill.data.formats.record_batches import find_columns
 from tokenmill.errors import FormatError
 
 CHARACTERS = [*map(chr, range(0x80)), *"\x80é\u07ff\u0800€\ud7ff\ue000\uffff\U00010000😀\U0010ffff"]
-CELLS = ["", 'a",\\', "é", 0, -1.5e300, 1 << 70, None, True, False]
+CELLS = ["", 'a",\\', "é", 0, -1.5e300, 1 << 63, None, True, False]
 GOOD_LINE = b'{"id":"a\\"b", "text" : "\\ud83d\\uDE00 \\u00e9\\n\\/\xc3\xa9","n":-1.5e3}\n'
 
 
 def parse_flat_lines(lines, text_key):
     """Parse lines that need not end in a line feed, so that the kernel cannot rely on one."""
     return flat_lines.parse_flat_lines(PackedLines(lines, np.array([len(line) for line in lines])), text_key)
+
+
+def test_lines_with_an_integer_beyond_64_bits_are_left_to_the_exact_parser():
+    assert parse_flat_lines([b'{"text":"a","n":%d}' % (1 << 64)] * 8, "text") is None
 
 
 @pytest.mark.parametrize("keys", [("text",), ("id", "text", 'n"'), ("text", "n")])

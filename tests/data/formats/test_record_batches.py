@@ -166,15 +166,6 @@ def test_rows_with_the_same_keys_in_another_order_are_not_columns():
     assert not record_batches.find_columns([*rows, {"a": 1}, {"b": 2}])
 
 
-@pytest.mark.parametrize("usual", [1, 0.5, None, "a", [1]])
-@pytest.mark.parametrize(("number", "expected"), [(2**63, 0), (2**64, 1), (-(2**63) - 1, 1), ([2**70], 1)])
-def test_number_beyond_64_bits_is_counted_among_uniform_rows(tmp_path, usual, number, expected):
-    rows = [{"text": "a", "n": value} for value in [usual] * 20 + [number]]
-    (tmp_path / "a.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    *_, noted = read(tmp_path / "a.jsonl", ReaderConfig(), "whole")
-    assert noted.get("number_beyond_64_bits", 0) == expected
-
-
 def test_partition_column_is_added_to_each_of_many_uniform_rows(tmp_path):
     pq.write_table(pa.table({"text": ["a"] * 100}), tmp_path / "a.parquet")
     partitions = json.dumps({"partitions": [["lang", "string", "de"]]})

@@ -1,6 +1,6 @@
 """Support for Python objects as arguments of the API: each is saved as files and replaced by their path.
 
-    DataFrame, Dataset, Arrow table, list of dicts ── tables ────▶ RUN/objects/KEYWORD-DIGEST/NAME.jsonl
+    DataFrame, Dataset, Arrow table, list of dicts ── tables ────▶ RUN/objects/KEYWORD-DIGEST/NAME.parquet
     transformers or PEFT model, tokenizer ─────────── models ────▶ RUN/objects/KEYWORD-DIGEST/NAME/
     reward or judge ───────────────────────────────── functions ─▶ RUN/pickles/KEYWORD_DIGEST.py:NAME
 

@@ -27,6 +27,7 @@ from tokenmill.errors import ConfigError
 __all__: list[str] = []
 
 _UNNAMED_TASK = "rows"
+_DOCUMENT_INPUTS = ("documents", "crawl")
 
 
 def is_text(value: object) -> bool:
@@ -39,19 +40,23 @@ def has_stored_place(value: object) -> bool:
     return hasattr(type(value), "stored_place")
 
 
-def store_input(value: Any, keyword: str, store: ObjectStore, tokenizer: object = None) -> Any:
+def store_input(
+    value: Any, keyword: str, store: ObjectStore, tokenizer: object = None, *, input_name: str = ""
+) -> Any:
     """Store a recipe's input if it is an object, and return its path or paths.
 
-    ``tokenizer`` is as in ``save_model``.
+    ``tokenizer`` is as in ``save_model``. ``input_name`` is the name of the input in the recipe.
     """
+    is_documents = input_name in _DOCUMENT_INPUTS
     if is_table(value):
-        return store.save(describe_table(value, keyword, keyword))
+        return store.save(describe_table(value, keyword, keyword, is_documents=is_documents))
     if isinstance(value, Mapping):
         check_named_tables(value, keyword)
-        return store.save(describe_splits(value, keyword))
+        return store.save(describe_splits(value, keyword, is_documents=is_documents))
     if isinstance(value, list | tuple):
         return [
-            store_input(item, f"{keyword}_{number}", store, tokenizer) for number, item in enumerate(value, 1)
+            store_input(item, f"{keyword}_{number}", store, tokenizer, input_name=input_name)
+            for number, item in enumerate(value, 1)
         ]
     if is_model(value) or has_stored_place(value):
         return store_model(value, keyword, store, tokenizer)

@@ -52,7 +52,9 @@ def store_keywords(recipe: str, options: Mapping[str, Any], store: ObjectStore) 
             _refuse_training_split(options[name], name)
         if flag in input_flags or flag == "eval-data":
             model_tokenizer = options.get("tokenizer") if flag == "model" else None
-            stored[name] = store_input(options[name], keyword, store, model_tokenizer)
+            stored[name] = store_input(
+                options[name], keyword, store, model_tokenizer, input_name=input_flags.get(flag, "")
+            )
         elif flag == "tasks":
             stored[name] = store_tasks(options[name], store)
         elif flag in ("reward", "judge"):
@@ -70,7 +72,7 @@ def store_overrides(overrides: Any, store: ObjectStore) -> Any:
         # A generator or a set is left as it is, since it already means a list of input paths here.
         is_collection = hasattr(value, "__next__") or isinstance(value, set | frozenset)
         if section == "inputs" and name and not (is_collection or _is_plain(value)):
-            stored[key] = store_input(value, name, store)
+            stored[key] = store_input(value, name, store, input_name=name)
     return stored
 
 

@@ -34,6 +34,13 @@ class ObjectFiles:
     """Hash of the object's content."""
     write: Callable[[Path], None]
     """Writes the file or the folder at a local path."""
+    describe_equal: Callable[[], "ObjectFiles | None"] = lambda: None
+    """Describes other files with the same content, which a run reuses if it has them."""
+
+    @property
+    def folder(self) -> str:
+        """The path of the object's folder within a run."""
+        return storage.join(OBJECTS, f"{self.keyword}-{self.digest[:DIGEST_DIGITS]}")
 
 
 class ObjectStore:
@@ -54,12 +61,18 @@ class ObjectStore:
 
     def save(self, files: ObjectFiles) -> str:
         """Write an object unless it is already stored, and return the path of its file or folder."""
-        folder_name = f"{files.keyword}-{files.digest[:DIGEST_DIGITS]}"
-        root = self.choose_root(storage.join(OBJECTS, folder_name, OBJECT_COMPLETE))
-        folder = storage.join(root, OBJECTS, folder_name)
+        if self.run_url and not self._has(files) and storage.list_names(storage.join(self.run_url, OBJECTS)):
+            equal_files = files.describe_equal()
+            if equal_files and self._has(equal_files):
+                files = equal_files
+        root = self.choose_root(storage.join(files.folder, OBJECT_COMPLETE))
+        folder = storage.join(root, files.folder)
         if not storage.exists(storage.join(folder, OBJECT_COMPLETE)):
             _write_folder(files, folder)
         return storage.join(folder, files.name)
+
+    def _has(self, files: ObjectFiles) -> bool:
+        return storage.exists(storage.join(self.run_url, files.folder, OBJECT_COMPLETE))
 
     def choose_root(self, path: str) -> str:
         """Return the root folder for a file with the run-relative ``path``.

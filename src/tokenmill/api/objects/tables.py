@@ -1,32 +1,38 @@
-"""Store tables that are in memory, such as a DataFrame or a ``Dataset``, as JSON Lines files.
+"""Store tables that are in memory, such as a DataFrame or a ``Dataset``, as Parquet files.
 
-``objects.arguments`` calls this module. JSON Lines is used because every job can read it, and because equal
-rows give the same bytes, and so the same digest, in every process.
+``objects.arguments`` calls this module. A table then has the same reader as its own Parquet file, and keeps
+its column types. Rows without such types go to ``json_rows``: a list of dicts, the result of a dataset's
+transform, and a table that Parquet cannot hold, such as one with texts and numbers in one column.
+
+A model learns a label as text, and is scored by that text. So unless the rows are documents, ``ClassLabel``
+values become their names, and integers that pandas has turned into floats become integers again.
 """
 
-import datetime
-import decimal
+import functools
 import hashlib
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import orjson
 
+from tokenmill.api.objects.json_rows import build_empty_error, describe_rows
 from tokenmill.api.objects.store import ObjectFiles
 from tokenmill.config.yaml_values import name_type
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.native import optional
 from tokenmill.tokens.chat.row_formats import without_nulls
 
 __all__: list[str] = []
 
 TABLE_KINDS = "a DataFrame, a Dataset, an Arrow table or a list of dicts"
-_BATCH_ROWS = 1000
-_JSON_OPTIONS = orjson.OPT_APPEND_NEWLINE | orjson.OPT_NON_STR_KEYS
+_GROUP_ROWS = 1000
 _TABLE_NAME = re.compile(r"\w[\w-]*")
+_ReadGroups = Callable[[], Iterable[Any]]
+"""A function that returns the rows of a table as Arrow tables of ``_GROUP_ROWS`` rows."""
 
 
 def is_instance(value: object, module: str, name: str) -> bool:
@@ -68,26 +74,41 @@ def check_named_tables(tables: Mapping[Any, object], keyword: str) -> None:
             )
 
 
-def describe_table(table: object, keyword: str, name: str) -> ObjectFiles:
-    """Describe the file ``NAME.jsonl`` that a table is stored as.
+def describe_table(table: Any, keyword: str, name: str, *, is_documents: bool = False) -> ObjectFiles:
+    """Describe the file ``NAME.parquet`` or ``NAME.jsonl`` that a table is stored as.
 
     Raises:
-        InputError: the table has no rows, two columns of one name, or a value that JSON cannot hold.
+        InputError: the table has no rows, two columns of one name, or a value that cannot be stored.
     """
-    digest = hashlib.sha256(f"{name}\n".encode())
-    for line in _encode_rows(table, keyword):
-        digest.update(line)
+    is_dataset = is_instance(table, "datasets", "Dataset")
+    if isinstance(table, list | tuple) or (is_dataset and table.format["type"] == "custom"):
+        return describe_rows(lambda: table, keyword, name)
+    if not len(table):
+        raise build_empty_error(keyword)
+    if is_dataset:
+        return _describe_groups(functools.partial(_read_dataset, table, is_documents), keyword, name)
+    arrow = optional("pyarrow", "storing a table")
+    if is_instance(table, "pandas", "DataFrame"):
+        frame = _prepare_frame(table, keyword, is_documents)
+        try:
+            table = arrow.Table.from_pandas(frame, preserve_index=False)
+        except (arrow.ArrowException, TypeError, OverflowError):  # a column has no common type
+            return describe_rows(functools.partial(_read_frame_rows, frame), keyword, name)
+    _check_columns(table.column_names, keyword)
+    starts = range(0, len(table), _GROUP_ROWS)
+    return _describe_groups(lambda: (table.slice(start, _GROUP_ROWS) for start in starts), keyword, name)
 
-    def write(path: Path) -> None:
-        with path.open("wb") as file:
-            file.writelines(_encode_rows(table, keyword))
 
-    return ObjectFiles(keyword=keyword, name=f"{name}.jsonl", digest=digest.hexdigest(), write=write)
-
-
-def describe_splits(tables: Mapping[str, object], keyword: str) -> ObjectFiles:
+def describe_splits(tables: Mapping[str, object], keyword: str, *, is_documents: bool = False) -> ObjectFiles:
     """Describe a folder with one file for each table, which jobs read like the splits of a data set."""
-    parts = [describe_table(tables[name], f"{keyword}[{name!r}]", name) for name in sorted(tables)]
+    parts = [
+        describe_table(tables[name], f"{keyword}[{name!r}]", name, is_documents=is_documents)
+        for name in sorted(tables)
+    ]
+    return _describe_folder(parts, keyword)
+
+
+def _describe_folder(parts: Sequence[ObjectFiles], keyword: str) -> ObjectFiles:
     digest = hashlib.sha256(" ".join(part.digest for part in parts).encode())
 
     def write(folder: Path) -> None:
@@ -95,125 +116,104 @@ def describe_splits(tables: Mapping[str, object], keyword: str) -> ObjectFiles:
         for part in parts:
             part.write(folder / part.name)
 
-    return ObjectFiles(keyword=keyword, name="splits", digest=digest.hexdigest(), write=write)
+    def describe_equal() -> ObjectFiles:
+        return _describe_folder([part.describe_equal() or part for part in parts], keyword)
 
-
-def _encode_rows(table: object, where: str) -> Iterator[bytes]:
-    index = -1
-    for index, row in enumerate(_read_rows(table, where)):
-        if not isinstance(row, Mapping):
-            raise InputError("a row is not a dict", where=f"{where}, row {index}", got=name_type(row))
-        try:
-            yield orjson.dumps(dict(row), _to_json, _JSON_OPTIONS)
-        except orjson.JSONEncodeError:
-            raise _unstorable_row_error(row, f"{where}, row {index}") from None
-    if index < 0:
-        raise InputError("the table has no rows", where=where, expected="at least one row")
-
-
-def _unstorable_row_error(row: Mapping[Any, object], where: str) -> InputError:
-    """Return the error for a row that JSON cannot hold, naming the column at fault."""
-    got = ""
-    for column, value in row.items():
-        try:
-            orjson.dumps({column: value}, _to_json, _JSON_OPTIONS)
-        except orjson.JSONEncodeError as error:
-            where += f", column {column!r:.60}"
-            got = str(error)
-            break
-    return InputError(
-        "a value cannot be stored as JSON",
-        where=where,
-        expected="strings, numbers, booleans, dates, lists and dicts",
-        got=got,
-        fix="convert the column, or remove it",
+    return ObjectFiles(
+        keyword=keyword, name="splits", digest=digest.hexdigest(), write=write, describe_equal=describe_equal
     )
 
 
-def _to_json(value: Any) -> object:
-    """Convert a value that orjson cannot serialize into one that it can.
+def _describe_groups(read_groups: _ReadGroups, keyword: str, name: str) -> ObjectFiles:
+    """Describe the Parquet file of a table. Its digest depends only on the columns, types and values."""
+    # deferred: only a table needs them, and they take long to import
+    from tokenmill.data.flat_tables.conversions import is_json_type
+    from tokenmill.data.formats.declared_types import describe_columns, read_back
 
-    NaN needs no conversion, since orjson writes it as null.
-    """
-    pandas = sys.modules.get("pandas")
-    if pandas and (value is pandas.NA or value is pandas.NaT):
-        return None
-    if isinstance(value, datetime.date):
-        return value.isoformat()
-    if isinstance(value, decimal.Decimal | datetime.timedelta | Path):
-        return str(value)
-    if isinstance(value, Mapping):
-        return dict(value)
-    if hasattr(value, "tolist"):  # the numbers and arrays of NumPy and torch
-        return value.tolist()
-    raise TypeError
+    def describe_as_rows() -> ObjectFiles:
+        return describe_rows(functools.partial(_read_group_rows, read_groups), keyword, name)
+
+    arrow = optional("pyarrow", "storing a table")
+    schema = next(iter(read_groups())).schema
+    try:
+        read_back(schema)
+    except arrow.ArrowException:  # such as for an object without keys
+        return describe_as_rows()
+    types = describe_columns(schema)
+    digest = hashlib.sha256(orjson.dumps([name, schema.names, types]))
+    for group in read_groups():
+        for column in group.columns:
+            # Python's own dates cannot hold nanoseconds.
+            cells = column.cast(arrow.string()) if arrow.types.is_timestamp(column.type) else column
+            digest.update(ascii(cells.to_pylist()).encode())
+
+    def write(path: Path) -> None:
+        with optional("pyarrow.parquet", "storing a table").ParquetWriter(path, schema) as writer:
+            for group in read_groups():
+                writer.write_table(group)
+
+    # If JSON has all the types, the table equals the list of its rows, which the run may have stored already.
+    has_json_types = all(is_json_type(orjson.loads(kind)) for kind in types)
+    return ObjectFiles(
+        keyword=keyword,
+        name=f"{name}.parquet",
+        digest=digest.hexdigest(),
+        write=write,
+        describe_equal=lambda: describe_as_rows() if has_json_types else None,
+    )
 
 
-def _read_rows(table: Any, where: str) -> Iterator[Any]:
-    if is_instance(table, "pandas", "DataFrame"):
-        return _read_frame(table, where)
-    if is_instance(table, "datasets", "Dataset"):
-        return _read_dataset(table)
-    if is_instance(table, "pyarrow", "Table"):
-        return _read_arrow(table, where)
-    return iter(table)
+def _read_group_rows(read_groups: _ReadGroups) -> Iterator[dict[str, Any]]:
+    for group in read_groups():
+        yield from map(without_nulls, group.to_pylist())
 
 
-def _check_columns(names: list[str], where: str) -> None:
+def _check_columns(names: Iterable[str], where: str) -> None:
     if repeated := [name for name, count in Counter(names).items() if count > 1]:
         fix = "rename or remove one of them"
         raise InputError("two columns have the same name", where=where, got=repeated[0], fix=fix)
 
 
-def _read_frame(frame: Any, where: str) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a DataFrame. A named index becomes a column, and an unnamed one is dropped."""
+def _prepare_frame(frame: Any, where: str, is_documents: bool) -> Any:
+    """Return a DataFrame with strings as column names, and with its named index as its last columns."""
     if frame.columns.nlevels > 1:
         fix = 'join the levels: frame.columns = ["_".join(map(str, names)) for names in frame.columns]'
         raise InputError("the DataFrame has multi-level column names", where=where, fix=fix)
-    if levels := [name for name in frame.index.names if name is not None and name not in frame.columns]:
-        frame = frame.reset_index(level=levels)
-    names = [str(name) for name in frame.columns]
-    _check_columns(names, where)
-    columns = [_restore_integers(column) for _, column in frame.items()]
-    for start in range(0, len(frame), _BATCH_ROWS):
-        batch = [column.iloc[start : start + _BATCH_ROWS].tolist() for column in columns]
-        for values in zip(*batch, strict=True):
-            yield dict(zip(names, values, strict=True))
+    frame = frame.rename(columns=str)
+    _check_columns(frame.columns, where)
+    for level, name in enumerate(frame.index.names):
+        if name is not None and str(name) not in frame.columns:
+            frame[str(name)] = frame.index.get_level_values(level)
+    if not is_documents:
+        # pandas turns integers into floats if one is missing, and a model would learn the answer 3 as 3.0.
+        for name in frame.columns:
+            if frame[name].dtype.kind == "f" and frame[name].hasnans:
+                frame[name] = frame[name].convert_dtypes()
+    return frame
 
 
-def _restore_integers(column: Any) -> Any:
-    """Convert a float column with missing values back to integers, if all its values are whole.
-
-    pandas turns integers into floats if one is missing, and a model would then learn the answer 3 as 3.0.
-    """
-    if column.dtype.kind == "f" and column.hasnans:
-        return column.convert_dtypes()
-    return column
+def _read_frame_rows(frame: Any) -> Iterator[dict[str, Any]]:
+    for cells in zip(*(column.array for _, column in frame.items()), strict=True):
+        yield dict(zip(frame.columns, cells, strict=True))
 
 
-def _read_arrow(table: Any, where: str) -> Iterator[dict[str, Any]]:
-    _check_columns(table.column_names, where)
-    for batch in table.to_batches(_BATCH_ROWS):
-        yield from map(without_nulls, batch.to_pylist())
-
-
-def _read_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a ``Dataset`` in the order of any ``select`` or ``shuffle``, as indexing does."""
-    if dataset.format["type"] == "custom":  # a transform makes the rows, and its columns have no features
-        yield from dataset
-        return
-    selected_columns = None if dataset.format["output_all_columns"] else dataset.format["columns"]
-    dataset = dataset.with_format(None, columns=selected_columns)
+def _read_dataset(dataset: Any, is_documents: bool) -> Iterator[Any]:
+    """Yield the row groups of a ``Dataset``, in the order of any ``select`` or ``shuffle``."""
+    datasets = sys.modules["datasets"]
+    arrow = optional("pyarrow", "storing a table")
+    selected = None if dataset.format["output_all_columns"] else dataset.format["columns"]
+    features = {name: kind for name, kind in dataset.features.items() if selected is None or name in selected}
     class_names = {
-        name: feature.names
-        for name, feature in dataset.features.items()
-        if is_instance(feature, "datasets", "ClassLabel")
+        name: kind.names
+        for name, kind in features.items()
+        if isinstance(kind, datasets.ClassLabel) and not is_documents
     }
-    for batch in dataset.iter(_BATCH_ROWS):
-        for name in class_names.keys() & batch.keys():
-            batch[name] = [_name_class(label, class_names[name]) for label in batch[name]]
-        for values in zip(*batch.values(), strict=True):
-            yield without_nulls(dict(zip(batch, values, strict=True)))
+    schema = datasets.Features(features | dict.fromkeys(class_names, datasets.Value("string"))).arrow_schema
+    for group in dataset.with_format("arrow").iter(_GROUP_ROWS):
+        columns = {name: group[name] for name in features}
+        for name, names in class_names.items():
+            columns[name] = [_name_class(label, names) for label in group[name].to_pylist()]
+        yield arrow.table(columns, schema=schema)
 
 
 def _name_class(label: int | None, names: list[str]) -> str | None:

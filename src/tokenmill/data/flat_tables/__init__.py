@@ -9,9 +9,9 @@ shard to a *part*, and joins parts into a file. ``writing`` joins the parts of a
 while the recipe ``publish`` writes a file for each of its shards. ``stored_rows`` divides a run's documents
 into shards, and ``shards`` spreads them over processes.
 
->>> from tokenmill.data.flat_tables.formulas import escape_formula
->>> escape_formula("=1+1"), escape_formula("-5")
-("'=1+1", '-5')
+>>> from tokenmill.data.flat_tables.writing import find_format
+>>> find_format("rows.CSV"), find_format("rows.jsonl.gz")
+('csv', 'jsonl.gz')
 """
 
 __all__: list[str] = []

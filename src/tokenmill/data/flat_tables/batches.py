@@ -11,6 +11,7 @@ from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
 from tokenmill.data.document import Document
+from tokenmill.data.formats.big_integers import restore_big_integers
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.row_layout import Pairs, RowLayout, list_text_cells
 
@@ -33,6 +34,8 @@ class CellTypes(NamedTuple):
     number_formats: Pairs = ()
     has_byte_order_mark: bool = False
     nan_columns: tuple[str, ...] = ()
+    unescaped: frozenset[str] = frozenset()
+    """The columns whose cells were in a CSV file without an apostrophe before them."""
 
 
 @functools.lru_cache(maxsize=64)
@@ -40,13 +43,15 @@ def find_cell_types(layout: RowLayout | None) -> CellTypes:
     """Return the cell types of the rows with this layout."""
     if layout is None:
         return CellTypes()
+    texts = list_text_cells(layout)
     return CellTypes(
         declared=layout.types,
-        texts=list_text_cells(layout),
+        texts=texts,
         source=layout.source,
         number_formats=layout.number_formats,
         has_byte_order_mark=layout.has_byte_order_mark,
         nan_columns=layout.nan_columns,
+        unescaped=texts.difference(layout.escaped) if layout.source == "csv" else frozenset(),
     )
 
 
@@ -102,7 +107,13 @@ def restore_batches(documents: Sequence[Document]) -> list[RowBatch]:
         columns = _restore_columns(documents, layouts[0])
         if columns:
             return [RowBatch(find_cell_types(layouts[0]), columns=columns)]
-    return list(group_rows(zip(map(restore_row, documents), layouts, strict=True)))
+    return list(group_rows(zip(map(_restore_exact_row, documents), layouts, strict=True)))
+
+
+def _restore_exact_row(document: Document) -> dict[str, Any]:
+    row = restore_row(document)
+    layout = document.row_layout
+    return restore_big_integers(row, layout.big_integers) if layout and layout.big_integers else row
 
 
 def _restore_columns(documents: Sequence[Document], layout: RowLayout | None) -> Columns:
@@ -110,7 +121,8 @@ def _restore_columns(documents: Sequence[Document], layout: RowLayout | None) ->
 
     Returns an empty mapping if each row must be restored separately.
     """
-    if layout and (layout.source or layout.spellings):  # the spelling of a cell depends on its value
+    # The spelling of a cell depends on its value.
+    if layout and (layout.source or layout.spellings or layout.big_integers):
         return {}
     keys = dict.fromkeys(itertools.chain.from_iterable(map(attrgetter("metadata"), documents)))
     readers = _trace_columns(layout, tuple(keys))

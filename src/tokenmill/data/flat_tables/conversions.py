@@ -57,7 +57,7 @@ def _list_conversions(places: Pairs, types: Pairs) -> tuple[str, ...]:
         kind = orjson.loads(declared)
         if holds_bytes(kind):
             conversions.append(_describe_bytes(name))
-        elif name not in integer_ids and not _is_json_type(kind):
+        elif name not in integer_ids and not is_json_type(kind):
             lost_types.append(f"{name} ({name_type(kind)})")
     if len(lost_types) > _MAX_LISTED:
         lost_types[_MAX_LISTED:] = [f"and {len(lost_types) - _MAX_LISTED:,} more"]
@@ -66,8 +66,8 @@ def _list_conversions(places: Pairs, types: Pairs) -> tuple[str, ...]:
     return tuple(conversions)
 
 
-def _is_json_type(kind: DeclaredType) -> bool:
+def is_json_type(kind: DeclaredType) -> bool:
     """Return whether a declared type can be inferred again from the JSON of its values."""
     if isinstance(kind, str):
         return kind in _JSON_TYPES
-    return split_type(kind)[0] in ("list", "struct") and all(map(_is_json_type, list_inner_types(kind)))
+    return split_type(kind)[0] in ("list", "struct") and all(map(is_json_type, list_inner_types(kind)))

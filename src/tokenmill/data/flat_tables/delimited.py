@@ -1,5 +1,6 @@
 """Write tables as CSV or TSV in UTF-8, escaping text that a spreadsheet would run as a formula.
 
+A cell that came from a CSV file adds no risk, so it is escaped only if it could call something.
 ``writing`` converts each shard to a part with this module, and then joins the parts.
 """
 
@@ -9,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from tokenmill.data.document import ByteSink
-from tokenmill.data.flat_tables.batches import RowBatch
-from tokenmill.data.flat_tables.formulas import INNER_FORMULA, escape_formula
+from tokenmill.data.flat_tables.batches import CellTypes, RowBatch
 from tokenmill.data.flat_tables.survey import TablePlan
 from tokenmill.data.formats.cells import format_cell
+from tokenmill.data.formats.formulas import INNER_FORMULA, escape_call, escape_formula
 
 __all__: list[str] = []
 
@@ -37,30 +38,29 @@ class _Lines(list[str]):
 
 def convert_to_delimited(batches: Sequence[RowBatch], plan: TablePlan, *, delimiter: str) -> DelimitedPart:
     """Convert a shard's batches to lines of CSV or TSV."""
-    columns = [
-        [format_cell(cell) for batch in batches for cell in batch.read_cells(name)] for name in plan.columns
-    ]
-    return _write_columns(columns, delimiter)
-
-
-def _write_columns(columns: Sequence[list[str]], delimiter: str) -> DelimitedPart:
-    escaped_columns = []
+    escaped_columns: list[list[str]] = [[] for _ in plan.columns]
     num_escaped = 0
-    for cells in columns:
-        escaped = list(map(escape_formula, cells))
-        if escaped != cells:
-            num_escaped += sum(new != old for new, old in zip(escaped, cells, strict=True))
-        escaped_columns.append(escaped)
+    for batch in batches:
+        for name, escaped_column in zip(plan.columns, escaped_columns, strict=True):
+            cells = list(map(format_cell, batch.read_cells(name)))
+            escaped = list(map(escape_call if name in batch.types.unescaped else escape_formula, cells))
+            if escaped != cells:
+                num_escaped += sum(new != old for new, old in zip(escaped, cells, strict=True))
+            escaped_column.extend(escaped)
+    return DelimitedPart(_write_columns(escaped_columns, delimiter), num_escaped)
+
+
+def _write_columns(columns: Sequence[list[str]], delimiter: str) -> bytes:
     lines = _Lines()
     writer = csv.writer(lines, delimiter=delimiter)
     quoting_writer = csv.writer(lines, delimiter=delimiter, quoting=csv.QUOTE_ALL)
-    for row in zip(*escaped_columns, strict=True):
+    for row in zip(*columns, strict=True):
         # An Excel that separates cells by semicolons would start a formula inside an unquoted cell.
         if delimiter == "," and INNER_FORMULA.search(",".join(row)):
             quoting_writer.writerow(row)
         else:
             writer.writerow(row)
-    return DelimitedPart("".join(lines).encode(), num_escaped)
+    return "".join(lines).encode()
 
 
 def join_delimited(
@@ -72,7 +72,8 @@ def join_delimited(
     """
     if plan.has_byte_order_mark:  # without it, Excel reads the system's code page
         sink.write(codecs.BOM_UTF8)
-    header = _write_columns([[name] for name in plan.columns], delimiter)
+    names = RowBatch(CellTypes(unescaped=plan.unescaped_names), rows=[{name: name for name in plan.columns}])
+    header = convert_to_delimited([names], plan, delimiter=delimiter)
     sink.write(header.data)
     num_escaped = header.num_escaped
     for part in parts:
@@ -82,5 +83,5 @@ def join_delimited(
         return []
     return [
         f"cells prefixed with ' so that a spreadsheet does not run them as formulas: {num_escaped:,}; "
-        ".xlsx, .jsonl and .parquet keep them unchanged"
+        "tokenmill reads them without it, and .xlsx, .jsonl and .parquet need none"
     ]

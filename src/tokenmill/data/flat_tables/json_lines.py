@@ -4,6 +4,7 @@
 """
 
 import gzip
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -19,7 +20,14 @@ __all__: list[str] = []
 def convert_to_lines(batches: Sequence[RowBatch], plan: TablePlan) -> bytes:
     """Convert a shard's batches to JSON lines."""
     rows = (row for batch in batches for row in _list_typed_rows(batch, plan))
-    return b"".join([orjson.dumps(row, option=orjson.OPT_APPEND_NEWLINE) for row in rows])
+    return b"".join(list(map(_dump_row, rows)))
+
+
+def _dump_row(row: dict[str, Any]) -> bytes:
+    try:
+        return orjson.dumps(row, option=orjson.OPT_APPEND_NEWLINE)
+    except orjson.JSONEncodeError:  # an integer is beyond 64 bits
+        return json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
 
 
 def _list_typed_rows(batch: RowBatch, plan: TablePlan) -> list[dict[str, Any]]:

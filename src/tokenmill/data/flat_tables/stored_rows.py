@@ -103,6 +103,17 @@ class OwnColumns:
         return [batch for documents in frames for batch in restore_batches(documents)]
 
 
+@dataclass(frozen=True)
+class EmptyTable:
+    """A shard that has columns but no rows."""
+
+    columns: Sequence[str]
+
+    def read_batches(self) -> list[RowBatch]:
+        """Return one batch without rows."""
+        return [RowBatch(CellTypes(), columns=dict.fromkeys(self.columns, ()))]
+
+
 def _build_documents(records: Records) -> list[Document]:
     documents = []
     for layout, group in _group_by_layout(records):

@@ -25,6 +25,7 @@ from tokenmill.data.formats.column_types import (
     merge_types,
 )
 from tokenmill.data.formats.declared_types import DeclaredType, is_writable, merge_declared, split_type
+from tokenmill.data.formats.formulas import escape_formula
 
 __all__: list[str] = []
 
@@ -74,6 +75,8 @@ class TablePlan(NamedTuple):
 
     columns: Mapping[str, ColumnPlan]
     has_byte_order_mark: bool
+    unescaped_names: frozenset[str] = frozenset()
+    """The column names, such as ``@id``, that were in a CSV file without the apostrophe of other texts."""
 
     def read_values(self, batch: RowBatch, name: str) -> Sequence[Any]:
         """Return a batch's values in one column.
@@ -165,6 +168,7 @@ class TableSurvey:
         self.columns: dict[str, ColumnSurvey] = {}
         self.num_rows = 0
         self.has_byte_order_mark = False
+        self.unescaped_names: set[str] = set()
         self.notes: dict[str, None] = {}
 
     def add(self, batch: RowBatch) -> None:
@@ -172,6 +176,7 @@ class TableSurvey:
         self.num_rows += batch.num_rows
         self.notes |= batch.notes
         self.has_byte_order_mark |= batch.types.has_byte_order_mark
+        self.unescaped_names.update(name for name in batch.types.unescaped if escape_formula(name) != name)
         declared = dict(batch.types.declared)
         formats = dict(batch.types.number_formats)
         for name, cells in batch.columns.items():
@@ -203,13 +208,14 @@ class TableSurvey:
         self.num_rows += other.num_rows
         self.notes |= other.notes
         self.has_byte_order_mark |= other.has_byte_order_mark
+        self.unescaped_names |= other.unescaped_names
         for name, found in other.columns.items():
             self.add_column(name, found)
 
     def make_plan(self) -> TablePlan:
         """Return the column types and settings with which all the recorded rows can be written."""
         columns = {name: column.make_plan() for name, column in self.columns.items()}
-        return TablePlan(columns, self.has_byte_order_mark)
+        return TablePlan(columns, self.has_byte_order_mark, frozenset(self.unescaped_names))
 
     def record(self) -> dict[str, Any]:
         """Return the columns, their types and the number of rows as plain values for storage.

@@ -11,6 +11,7 @@ is discarded, the survey is completed, and a second pass writes the file.
 
 import contextlib
 import functools
+import glob
 import itertools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +33,8 @@ __all__: list[str] = []
 
 ListShards = Callable[[], Iterable[TableShard]]
 """A function that lists a table's shards. It must return the same shards at each call."""
+BeforeRenaming = Callable[[str], None]
+"""A function that gets a complete file's SHA-256 before the file appears. It may raise to prevent that."""
 
 
 class TableFormat(NamedTuple):
@@ -82,21 +85,41 @@ class _GivenRows:
         return list(group_rows(self.rows))
 
 
-def write_rows(path: str, rows: Sequence[tuple[Mapping[str, Any], RowLayout]]) -> tuple[int, list[str]]:
+def write_rows(
+    path: str,
+    rows: Sequence[tuple[Mapping[str, Any], RowLayout]],
+    *,
+    before_renaming: BeforeRenaming | None = None,
+) -> tuple[int, list[str]]:
     """Write (row, layout) pairs to a table file, as ``write_table`` does."""
-    return write_table(path, lambda: [_GivenRows(rows)])
+    return write_table(path, lambda: [_GivenRows(rows)], before_renaming=before_renaming)
 
 
-def write_table(path: str, list_shards: ListShards, *, num_workers: int = 1) -> tuple[int, list[str]]:
-    """Write a table file atomically, and return its number of rows and notes on what was changed.
+def write_table(
+    path: str, list_shards: ListShards, *, num_workers: int = 1, before_renaming: BeforeRenaming | None = None
+) -> tuple[int, list[str]]:
+    """Write a table file, and return its number of rows and notes on what was changed.
+
+    The file appears whole or not at all, even if the process is killed. An unknown extension means JSON
+    lines.
 
     Raises:
         InputError: the rows exceed a limit of Excel.
     """
-    writer = _TableWriter(path, list_shards, num_workers)
+    _remove_partial_files(path)
+    writer = _TableWriter(path, list_shards, num_workers, before_renaming)
     notes = writer.write()
     survey = writer.survey
     return survey.num_rows, [*survey.notes, *writer.format.describe(survey), *notes]
+
+
+def _remove_partial_files(path: str) -> None:
+    """Delete the hidden files that killed commands have left while they wrote to ``path``."""
+    if storage.is_local(path):
+        target = storage.local_path(path)
+        for partial in target.parent.glob(f".{glob.escape(target.name)}.{'?' * 12}.partial"):
+            with contextlib.suppress(OSError):  # it may belong to another account
+                partial.unlink()
 
 
 class _PlanChangedError(Exception):
@@ -106,12 +129,15 @@ class _PlanChangedError(Exception):
 class _TableWriter:
     """Writes one table file, in one pass if possible and otherwise in two."""
 
-    def __init__(self, path: str, list_shards: ListShards, num_workers: int) -> None:
+    def __init__(
+        self, path: str, list_shards: ListShards, num_workers: int, before_renaming: BeforeRenaming | None
+    ) -> None:
+        self._before_renaming = before_renaming
         self._path = path
         self._list_shards = list_shards
         self._num_workers = num_workers
         self._num_surveyed = 0
-        self.format = FORMATS[find_format(path)]
+        self.format = FORMATS[find_format(path) or "jsonl"]
         self.survey = TableSurvey(self.format.depth)
 
     def write(self) -> list[str]:
@@ -165,8 +191,11 @@ class _TableWriter:
         self._num_surveyed += 1
 
     def _join(self, parts: Iterable[Any], plan: TablePlan) -> list[str]:
-        with storage.OutputFile(storage.absolute(self._path)) as file:
-            return self.format.join(parts, plan, file)
+        with storage.OutputFile(storage.absolute(self._path), replaces=True) as file:
+            notes = self.format.join(parts, plan, file)
+            if self._before_renaming:
+                self._before_renaming(file.sha256)
+        return notes
 
 
 class _ShardResult(NamedTuple):

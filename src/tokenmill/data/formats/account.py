@@ -184,6 +184,8 @@ class Account:
     """Called with the location and problem of each broken record."""
     on_passed_over: Callable[[str, str], None] = lambda where, what: None
     """Called with the location and reason of each record given to ``pass_over``."""
+    on_header: Callable[[Sequence[str]], None] = field(default=lambda names: None, kw_only=True)
+    """Called with the column names of a file that has a header or a schema, even if it has no rows."""
     is_strict: bool = False
     """True if the first broken record stops the reader."""
     may_lack_text: bool = False
@@ -375,21 +377,24 @@ class Account:
         where = f"job {job.name}"
         setting = f"--set jobs.{job.name}"
         if self.lost_files and not job.tolerance.lost_files:
+            remedy = "obtain them again, or remove them from the input"
+            if "too_long" in self.broken:
+                remedy = (
+                    "save a JSON table with one row in each line, or allow longer records: "
+                    f"{setting}.config.reader.max_line_bytes=N"
+                )
             raise FormatError(
                 "some input files contain no documents, or end too early",
                 where=where,
                 got=_format_files(self.lost_files),
-                fix="obtain them again, or remove them from the input; to continue without the missing "
-                f"data: {setting}.tolerance.lost_files=true",
+                fix=f"{remedy}; to continue without the missing data: {setting}.tolerance.lost_files=true",
             )
         if job.tolerance.broken_share < 1:
             self.check_encodings(where, job.name)
-        broken = Counter(self.broken)
-        if self.may_lack_text:
-            del broken["no_text"]
-        total = self.documents + sum(self.skipped.values()) + broken.total()
         share = max(job.tolerance.broken_share, self.broken_share)
-        if broken.total() > share * total or self.lost_bytes > share * self.num_bytes:
+        if self.exceeds(share):
+            broken = self.count_broken()
+            total = self._count_records()
             if self.why_no_text and set(broken) == {"no_text"}:
                 raise self.why_no_text
             raise FormatError(
@@ -400,6 +405,21 @@ class Account:
                 fix="repair the files named in the attempt's log, or continue without these records: "
                 f"{setting}.tolerance.broken_share=1",
             )
+
+    def count_broken(self) -> Counter[str]:
+        """Return the broken records by reason, without those that lack a text if that is allowed."""
+        broken = Counter(self.broken)
+        if self.may_lack_text:
+            del broken["no_text"]
+        return broken
+
+    def _count_records(self) -> int:
+        return self.documents + sum(self.skipped.values()) + self.count_broken().total()
+
+    def exceeds(self, share: float) -> bool:
+        """Return whether more than a share of the records or of the bytes cannot be read."""
+        has_too_many_broken = self.count_broken().total() > share * self._count_records()
+        return has_too_many_broken or self.lost_bytes > share * self.num_bytes
 
     def check_encodings(self, where: str, job: str = "JOB") -> None:
         """Raise FormatError if files seem to be in an encoding that the user has not specified."""

@@ -76,7 +76,7 @@ def format_cell(value: Any) -> str:
         return value
     if value is None:
         return ""
-    if isinstance(value, (bool, list, dict)):
+    if isinstance(value, (bool, list, tuple, dict)):
         return json.dumps(value, ensure_ascii=False)
     return str(value)
 

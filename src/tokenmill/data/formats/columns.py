@@ -31,6 +31,7 @@ import orjson
 from tokenmill import storage
 from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.document_columns import Columns, ReadItem, list_records
+from tokenmill.data.formats.arrow_batches import cut_batch, read_group_batches
 from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.declared_types import describe_columns
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
@@ -44,8 +45,8 @@ from tokenmill.native import optional
 
 __all__ = ["object_of", "read_arrow", "read_parquet"]
 
-_BATCH_BYTES = 4 << 20
-_MAX_ROWS = 1024
+_UNNAMED_INDEX = re.compile(r"__index_level_\d+__")
+"""The name under which pandas stores an index that has none."""
 _MIN_UNDECODED_BYTES = 1000
 """Minimum mean size of a batch's texts at which it is worth keeping them as undecoded bytes."""
 _ZERO_FRACTION = re.compile(r"\.0+(?=Z?$)")
@@ -135,6 +136,7 @@ def has_text(names: Sequence[str], source: ReadContext) -> bool:
     Raises:
         InputError: a text column is missing, and ``missing_column`` is ``stop``.
     """
+    source.account.on_header([name for name in names if not _UNNAMED_INDEX.fullmatch(name)])
     key = find_missing_key(names, source)
     if not key:
         return True
@@ -245,15 +247,10 @@ def _read_row_group(
     table: Any, index: int, row: int, source: ReadContext, file: _ErrorRecordingFile
 ) -> Iterator[ReadItem]:
     """Yield the documents of row group ``index``, whose first row has the number ``row``."""
-    group = table.metadata.row_group(index)
-    rows_per_batch = max(1, min(_MAX_ROWS, _BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-    end_row = row + group.num_rows
+    end_row = row + table.metadata.row_group(index).num_rows
     columns = _select_columns(table.schema_arrow.names, source)
     try:
-        # A task has one CPU, on which threads would only take turns.
-        for batch in table.iter_batches(
-            rows_per_batch, row_groups=[index], columns=columns, use_threads=False
-        ):
+        for batch in read_group_batches(table, index, columns):
             yield from _build_documents(batch, row, source)
             row += batch.num_rows
     except _list_arrow_errors() as error:
@@ -262,11 +259,15 @@ def _read_row_group(
 
 
 def _select_columns(names: Sequence[str], source: ReadContext) -> list[str]:
-    """Return the columns that the config needs, which are all unless it sets ``metadata_keys``."""
+    """Return the columns that the config needs, which are all unless it sets ``metadata_keys``.
+
+    The unnamed index of a DataFrame is left out, unless the config names it.
+    """
     config = source.config
+    keys = {config.text_key, config.id_key, config.url_key, "metadata", *config.more_text_keys}
+    names = [name for name in names if name in keys or not _UNNAMED_INDEX.fullmatch(name)]
     if config.metadata_keys is None:
         return list(names)
-    keys = {config.text_key, config.id_key, config.url_key, "metadata", *config.more_text_keys}
     if find_missing_key(names, source):  # the text column is among the row columns stored in the metadata
         return list(names)
     keys |= {key.partition(".")[0] for key in keys}
@@ -311,8 +312,10 @@ def _read_batches(
         # The row count of a damaged batch cannot be trusted, so clamp it.
         num_rows = min(max(batch.num_rows, 1), source.piece.num_bytes) if damage else batch.num_rows
         if is_in_range and not damage:
-            for start in range(0, num_rows, _MAX_ROWS):  # a record batch may be the whole file
-                yield from _build_documents(wanted.slice(start, _MAX_ROWS), row + start, source)
+            start = row
+            for part in cut_batch(wanted):  # a record batch may be the whole file
+                yield from _build_documents(part, start, source)
+                start += part.num_rows
         elif is_in_range:
             source.fault("damaged" if has_text_column else "no_text", f"row {row}", damage, count=num_rows)
         row += num_rows

@@ -5,6 +5,7 @@
 """
 
 import csv
+import functools
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -14,6 +15,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.cells import CellParser, cell_parser
 from tokenmill.data.formats.columns import has_text, number_names, object_of
 from tokenmill.data.formats.csv_header import TableHeader, find_header, is_wide, match_names
+from tokenmill.data.formats.formulas import unescape_formula
 from tokenmill.data.formats.lines import Line, read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
 
@@ -21,6 +23,7 @@ __all__ = ["read_csv"]
 
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
+_MAX_CONTEXTS = 64
 _UNNAMED = "Unnamed: "
 _SAMPLE_ROWS = 1000
 """Rows sampled to infer column types."""
@@ -124,7 +127,7 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
 
 def _name_columns(header: TableHeader, source: ReadContext) -> list[str]:
     """Return the column names, with empty and repeated names numbered as in pandas."""
-    names = header.names
+    names = header.names if source.layout.source == "xlsx" else list(map(unescape_formula, header.names))
     if source.account.reads_whole_files():
         names = number_names([name or f"{_UNNAMED}{index}" for index, name in enumerate(names)])
     return names if source.form == "rows" else match_names(names, source.config)
@@ -171,7 +174,15 @@ def _documents(
     parsers, padding_columns = _infer_parsers(names, header, sample, string_columns)
     text_index = names.index(config.text_key) if is_document and config.text_key in names else 0
 
+    is_workbook = source.layout.source == "xlsx"
+    escaped_names = () if is_workbook else _unescape_cells(names, list(header.names))
+
+    @functools.lru_cache(maxsize=_MAX_CONTEXTS)
+    def with_escaped(columns: tuple[str, ...]) -> ReadContext:
+        return replace(source, layout=source.layout._replace(escaped=columns))
+
     for number, row in itertools.chain(sample, rows):
+        escaped = () if is_workbook else escaped_names + _unescape_cells(names, row)
         if not is_document or source.returns_table:
             row.extend([""] * (len(names) - len(row)))
         # Empty cells at the end of a row may be missing or in excess, but all others must fit the header.
@@ -189,9 +200,19 @@ def _documents(
         if invalid_offsets:
             record = source.repair(record)
         source = _with_number_formats(source, names, number)
-        document = source.document(record, number, "row", _find_parsed(names, row, record))
+        row_source = with_escaped(escaped) if escaped else source
+        document = row_source.document(record, number, "row", _find_parsed(names, row, record))
         if document is not None:
             yield document
+
+
+def _unescape_cells(names: Sequence[str], row: list[str]) -> tuple[str, ...]:
+    """Remove the apostrophes that escape formulas from a row, and return the columns that had one."""
+    if not any(map(str.startswith, row, itertools.repeat("'"))):
+        return ()
+    cells = row.copy()
+    row[:] = map(unescape_formula, cells)
+    return tuple(name for name, cell, text in zip(names, cells, row, strict=False) if cell != text)
 
 
 def _infer_parsers(

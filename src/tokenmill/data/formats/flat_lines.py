@@ -10,6 +10,7 @@ faults.
 import numpy as np
 import orjson
 
+from tokenmill.data.formats.big_integers import may_have_big_integer
 from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.record_batches import MIN_RECORDS, FlatRecords
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts, pack_texts
@@ -68,7 +69,10 @@ def _parse_columns(lines: PackedLines, text_key: str) -> FlatRecords | None:
     size = _scan_lines(np.frombuffer(data, np.uint8), ends, keys.data, keys.ends, text_index, texts, cells)
     if size == _INVALID:
         return None
-    values = orjson.loads(b"[%b]" % cells[: max(size - 1, 0)].tobytes())  # without the last comma
+    cell_list = b"[%b]" % cells[: max(size - 1, 0)].tobytes()  # without the last comma
+    if may_have_big_integer(cell_list):
+        return None
+    values = orjson.loads(cell_list)
     names = [key for key in first if key != text_key]
     columns = {name: values[index :: len(names)] for index, name in enumerate(names)}
     packed = PackedTexts(texts[: ends[-1]], ends)

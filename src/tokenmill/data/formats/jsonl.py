@@ -1,22 +1,25 @@
 """Read documents from JSON lines, from a JSON array of objects, or from objects that span lines.
 
 Lines are parsed strictly and in batches with orjson. A line that fails, and a file that is not one value per
-line, go to the lenient parser in ``json_text``. A *piece* is the byte range of a file that one shard reads.
+line, go to the lenient parser in ``json_text``. ``json_tables`` finds the rows of a file that holds a whole
+table. A *piece* is the byte range of a file that one shard reads.
 """
 
 import contextlib
 import itertools
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, BinaryIO
 
 import orjson
 
 from tokenmill.data.batches import MAX_BATCH_BYTES, MAX_BATCH_DOCUMENTS, MAX_PACKED_BYTES
-from tokenmill.data.document import is_documents_file
+from tokenmill.data.document import Document, is_documents_file
 from tokenmill.data.document_columns import ReadItem
+from tokenmill.data.formats.big_integers import may_have_big_integer, store_big_integers
 from tokenmill.data.formats.columns import find_missing_key, has_text, list_columns
+from tokenmill.data.formats.json_tables import WholeTableError, check_named_columns, find_rows, read_field
 from tokenmill.data.formats.json_text import is_one_value, values_in, values_of
 from tokenmill.data.formats.lines import (
     Line,
@@ -26,7 +29,6 @@ from tokenmill.data.formats.lines import (
     read_line_batches,
     stored_text,
 )
-from tokenmill.data.formats.metadata import has_huge_number
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.record_batches import (
     FlatRecords,
@@ -37,8 +39,8 @@ from tokenmill.data.formats.record_batches import (
     is_uniform,
 )
 from tokenmill.data.formats.text_cells import CellFinder, join_cells
-from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.errors import InputError
+from tokenmill.listing.file_columns import load_columns
 
 __all__ = ["Record", "read_jsonl", "records_of"]
 
@@ -60,7 +62,7 @@ def read_jsonl(file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
     """
     if is_documents_file(file):
         source = replace(source, is_writable=True)
-    batches = _read_record_batches(file, source)
+    batches = _read_row_batches(file, source)
     if source.returns_table or source.config.more_text_keys:
         batches, source = _check_columns(batches, source)
         if any("." in key for key in (source.config.text_key, *source.config.more_text_keys)):
@@ -103,14 +105,25 @@ def _select_for_names(batch: RecordBatch) -> Sequence[Any]:
 
 def _build_documents(batch: RecordBatch, source: ReadContext) -> Iterator[ReadItem]:
     """Build the documents of a batch, column by column if its records are uniform, or one by one."""
+    if batch.has_exact_integers:
+        return filter(
+            None, map(_build_exact_document, batch.values, batch.positions, itertools.repeat(source))
+        )
     columns = find_columns(batch.values)
-    if source.returns_table and (not columns or any(map(_may_have_huge_number, columns.values()))):
-        _count_huge_numbers(batch, source)
     if is_uniform(columns, source):
         if isinstance(batch.values, list):
             batch.values.clear()  # freeing the records is cheaper while they are in the processor's cache
         return count_uniform(build_uniform(columns, batch.positions, source), source)
     return filter(None, map(source.document, batch.values, batch.positions, itertools.repeat("text byte")))
+
+
+def _build_exact_document(value: Any, position: int, source: ReadContext) -> Document | None:
+    """Build the document of a record that may have integers beyond 64 bits."""
+    with contextlib.suppress(RecursionError):  # the record is counted as broken below
+        value, paths = store_big_integers(value)
+        if paths:
+            source = replace(source, layout=source.layout._replace(big_integers=paths))
+    return source.document(value, position, "text byte")
 
 
 def _check_columns(
@@ -171,47 +184,90 @@ def _has_text_at(record: dict[str, Any], key: str) -> bool:
     return key in record or bool(join_cells(CellFinder(record, [key]).cells))
 
 
-def _may_have_huge_number(column: Sequence[Any]) -> bool:
-    """Return whether a column needs ``_count_huge_numbers``, which is slow."""
-    if type(column) is PackedTexts:
-        return False
-    kinds = set(map(type, column))
-    if kinds <= {int, float}:
-        return bool(max(map(abs, column)) >= 1 << 63)
-    return not kinds <= {str, bool, type(None)}
-
-
-def _count_huge_numbers(batch: RecordBatch, source: ReadContext) -> None:
-    for value in batch.values:
-        try:
-            if has_huge_number(value):
-                source.account.note("number_beyond_64_bits")
-        except RecursionError:
-            pass  # the record is counted as broken later
-
-
 def records_of(file: BinaryIO, source: ReadContext) -> Iterator[Record]:
     """Yield the JSON records that begin in a shard's byte range of a file, with their offsets.
 
     Broken records are counted and skipped.
     """
-    for positions, values in _read_record_batches(file, source):
-        yield from zip(positions, values, strict=True)
+    for batch in _read_record_batches(file, source):
+        yield from zip(batch.positions, batch.values, strict=True)
 
 
-def _read_record_batches(file: BinaryIO, source: ReadContext) -> Iterator[RecordBatch]:
-    """Parse the records of a documents file, a JSON lines file, or a file of multi-line JSON."""
+def _read_row_batches(file: BinaryIO, source: ReadContext) -> Iterator[RecordBatch]:
+    """Yield a file's records, or the rows that they hold under ``#field`` or as a whole table."""
+    heads: list[bytes] = []
+    batches = _read_record_batches(file, source, heads.append)
+    if field := load_columns(source.piece.columns).field:
+        for batch in batches:
+            for position, value in zip(batch.positions, batch.values, strict=True):
+                yield from _batch_rows(read_field(value, field, source), position, batch.has_exact_integers)
+        return
+    first = next(batches, None)
+    if first is None:
+        return
+    if source.is_first and heads and is_one_value(heads[0]):
+        check_named_columns(heads[0], source)
+    is_object = bool(heads) and heads[0].lstrip().startswith(b"{")
+    if source.is_first and is_object and len(first.values) == 1:
+        yield from _read_whole_table(first, batches, file, source)
+    else:
+        yield first
+    yield from batches
+
+
+def _read_whole_table(
+    first: RecordBatch, later_batches: Iterator[RecordBatch], file: BinaryIO, source: ReadContext
+) -> Iterator[RecordBatch]:
+    """Yield the rows of a file's first record if it is a table and the only record, or else that record."""
+    refusal = None
+    try:
+        rows = find_rows(first.values[0], source)
+    except WholeTableError as error:
+        refusal = error
+        rows = []
+    if rows is None:
+        yield first
+    elif second := next(later_batches, None):
+        yield from (first, second)
+    elif source.piece.end < source.piece.num_bytes and _has_several_records(file, source):
+        yield first
+    elif refusal:
+        raise refusal
+    else:
+        yield from _batch_rows(rows, first.positions[0], first.has_exact_integers)
+
+
+def _has_several_records(file: BinaryIO, source: ReadContext) -> bool:
+    """Return whether a file has a second record, which may be in another shard's byte range."""
+    return len(list(itertools.islice(records_of(file, source.uncounted()), 2))) > 1
+
+
+def _batch_rows(rows: list[Any], position: int, has_exact_integers: bool) -> Iterator[RecordBatch]:
+    """Yield the rows of one record in batches. A record has more bytes than rows, so positions are unique."""
+    for start in range(0, len(rows), MAX_BATCH_DOCUMENTS):
+        values = rows[start : start + MAX_BATCH_DOCUMENTS]
+        yield RecordBatch(range(position + start, position + start + len(values)), values, has_exact_integers)
+
+
+def _read_record_batches(
+    file: BinaryIO, source: ReadContext, on_head: Callable[[bytes], None] = lambda head: None
+) -> Iterator[RecordBatch]:
+    """Parse the records of a documents file, a JSON lines file, or a file of multi-line JSON.
+
+    ``on_head`` gets the start of the text, unless the file is a documents file.
+    """
     if is_documents_file(file):
         yield from parse_lines(read_frame_lines(file, source), source)
         return
     text = stored_text(file, source)
+    on_head(text.head)
     if not is_one_value(text.head):
         yield from parse_lines(read_line_batches(text, file, source), source)
     elif source.is_first:  # multi-line JSON cannot be split, so the first piece reads all of it
         blocks = text.blocks(file)
         for position, value in values_in(blocks, source.config.max_line_bytes, source.fault):
             try:
-                yield RecordBatch([position], [source.repair(value)])
+                yield RecordBatch([position], [source.repair(value)], has_exact_integers=True)
             except RecursionError:
                 source.fault("json", position, "nested too deeply")
 
@@ -229,14 +285,18 @@ def parse_lines(batches: Iterator[LineBatch], source: ReadContext) -> Iterator[R
         if records is not None:
             yield RecordBatch(positions, records)
             continue
+        # A documents file has no integers beyond 64 bits, which the strict parser would round.
+        needs_care = not source.is_writable and may_have_big_integer(lines.data)
         unread = iter(lines)
         start = 0
         while start < len(lines):
-            values = _parse_until_error(unread)
+            values = _parse_until_error(
+                itertools.takewhile(_is_safe_to_parse, unread) if needs_care else unread
+            )
             end = start + len(values)
             if values:
                 yield RecordBatch(positions[start:end], values)
-            if end < len(lines):  # the strict parser failed on the line at ``end``
+            if end < len(lines):  # the strict parser cannot read the line at ``end``
                 yield from _parse_leniently(lines[end].removesuffix(b"\n"), positions[end], source)
             start = end + 1
 
@@ -264,6 +324,11 @@ def _join_small_batches(batches: Iterator[LineBatch]) -> Iterator[LineBatch]:
         yield concatenate_batches(waiting)
 
 
+def _is_safe_to_parse(line: bytes) -> bool:
+    """Return whether the strict parser keeps all digits of a line. Only objects can become rows."""
+    return not (line.lstrip().startswith(b"{") and may_have_big_integer(line))
+
+
 def _parse_until_error(lines: Iterator[bytes]) -> list[Any]:
     """Parse lines up to the first that is not strict JSON. That line is consumed too."""
     values: list[Any] = []
@@ -280,7 +345,7 @@ def _parse_leniently(line: bytes, position: int, source: ReadContext) -> Iterato
         for offset, value in values_of(line.decode("utf-8", "surrogateescape")):
             if not isinstance(value, dict):
                 raise ValueError("the value is not an object")  # the end of a truncated line, for example
-            yield RecordBatch([position + offset], [source.repair(value)])
+            yield RecordBatch([position + offset], [source.repair(value)], has_exact_integers=True)
     except (ValueError, RecursionError):
         try:
             orjson.loads(line)  # for its message, which names the column

@@ -20,6 +20,7 @@ from tokenmill.data.formats.containers import decompress_blocks, read_whole
 from tokenmill.data.formats.lines import split_lines
 from tokenmill.data.formats.pdf import pdf_text
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.data.formats.word_revisions import may_have_deleted_text
 from tokenmill.errors import InputError
 from tokenmill.listing.file_formats import FORMAT_BY_NAME
 from tokenmill.listing.file_types import find_type
@@ -63,6 +64,7 @@ _FIXES = {
     "damaged": "obtain it again, or open it and save it again",
     "unsupported": "save it as PDF or as plain text",
     "no_text": "if it holds pictures of text, save it as PDF and run: ocrmypdf IN.pdf OUT.pdf",
+    "tracked_changes": "save it as .docx, or accept all changes",
     "too_complex": "split it into smaller files",
     "too_large": f"raise the limit: {_SET_READER_OPTION}max_unpacked_bytes=N",
     "too_long": f"raise the limit: {_SET_READER_OPTION}max_line_bytes=N",
@@ -181,6 +183,8 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
     result = orjson.loads(answer.text)
     if "reason" in result:
         raise _build_error(result["reason"], where, result["detail"])
+    if result["format"] == "doc" and may_have_deleted_text(data):
+        raise _build_error("tracked_changes", where, "it may hold text that was deleted with tracked changes")
     if len(result["text"].encode()) > config.max_line_bytes:
         raise _build_error("too_long", where, f"more than {config.max_line_bytes:,} bytes of text")
 
@@ -189,8 +193,6 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
     if has_text:
         for content_type in result["left_out"]:
             source.account.note(f"{content_type}_left_out")
-        if result["format"] == "doc":
-            source.account.note("doc_may_keep_deleted_text")
         yield result["text"], {CONVERTED_KEY: result["format"]}
     for name, content in result["attachments"]:
         attachment_where = f"{where}, attachment {name!r}"

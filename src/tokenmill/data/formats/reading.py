@@ -374,7 +374,7 @@ class ReadContext:
         if self.returns_table or self.layout.source or self.config.more_text_keys or self._has_partitions:
             return True
         has_other_keys = not value.keys() <= _DOCUMENT_KEYS
-        if has_other_keys:
+        if has_other_keys or self.layout.big_integers:
             return True
         # A document's id is a string, so an integer id can only be restored with a layout.
         return type(value.get("id")) is int and self.account.has_text_cells()

@@ -33,6 +33,8 @@ class RecordBatch(NamedTuple):
 
     positions: Sequence[int]
     values: Sequence[Any]
+    has_exact_integers: bool = False
+    """Whether Python's parser has read the values, so that they may have integers beyond 64 bits."""
 
 
 class FlatRecords(Sequence[Any]):

@@ -25,12 +25,8 @@ _TEXT_WARNINGS = {
     "first run a recipe with the `extract` block, such as own-model or web.",
     "empty_text_documents": "There was no text to tokenize in {}, so the shards hold only their begin and "
     "end tokens, if any. To leave them out, remove the rows without text from the original input.",
-    "read/noted/doc_may_keep_deleted_text": "The job read {} in Word's old .doc format, which keeps text "
-    "that was deleted with tracked changes. To exclude that text, save such files as .docx.",
     "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
     "text files as UTF-8, or name their encoding: --encoding NAME.",
-    "read/noted/number_beyond_64_bits": "Numbers beyond 64 bits are kept as floats of about 16 digits, in "
-    "{}. To keep every digit, put such numbers in quotation marks.",
     "dedup/rows_without_text": "There was no text to compare in {}, and such rows are all kept. To compare "
     "more columns: --text-column NAME NAME.",
     "batch/rows_without_text": "The prompt column is empty in {}, so the answer is empty too.",
@@ -76,7 +72,7 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
         )
     report = Report()
     if warnings:
-        report.note(f"Warnings of {job} about its texts", *warnings, kind="warning")
+        report.warn(f"Warnings of {job} about its texts", *warnings)
     return report.figures
 
 

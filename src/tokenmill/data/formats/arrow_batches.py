@@ -1,0 +1,81 @@
+"""Cut Parquet and Arrow files into batches of a bounded decoded size.
+
+The stored size says little about the memory that rows need. A dictionary holds a long text once, although a
+thousand rows repeat it. So Parquet is decoded in small steps, which are measured and joined into batches.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from tokenmill.native import optional
+
+__all__: list[str] = []
+
+_BATCH_BYTES = 4 << 20
+_MAX_ROWS = 1024
+_FIRST_STEP_ROWS = 8
+_MAX_STEP_ROWS = 256
+"""Maximum number of rows that are decoded at once. Smaller steps would slow down files of short rows."""
+
+
+def read_group_batches(table: Any, index: int, columns: Sequence[str]) -> Iterator[Any]:
+    """Yield the batches of the row group ``index`` of a ``ParquetFile``."""
+    group = table.metadata.row_group(index)
+    max_rows = _count_fitting_rows(group.num_rows, group.total_byte_size)
+    steps = []
+    num_rows = 0
+    num_bytes = 0
+    # A task has one CPU, on which threads would only take turns.
+    for step in table.iter_batches(
+        min(_FIRST_STEP_ROWS, max_rows), row_groups=[index], columns=columns, use_threads=False
+    ):
+        step_bytes = step.get_total_buffer_size()
+        steps.append(step)
+        num_rows += step.num_rows
+        num_bytes += step_bytes
+        if num_rows >= max_rows or num_bytes >= 2 * _BATCH_BYTES:
+            yield from _join_steps(steps)
+            steps = []
+            num_rows = 0
+            num_bytes = 0
+        fitting_rows = _count_fitting_rows(step.num_rows, step_bytes)
+        table.reader.set_batch_size(min(_MAX_STEP_ROWS, max_rows - num_rows, fitting_rows))
+    yield from _join_steps(steps)
+
+
+def _count_fitting_rows(num_rows: int, num_bytes: int) -> int:
+    """Return the number of rows for a batch, given the size of some rows."""
+    return max(1, min(_MAX_ROWS, _BATCH_BYTES * num_rows // max(1, num_bytes)))
+
+
+def _join_steps(steps: Sequence[Any]) -> Iterator[Any]:
+    if len(steps) > 1:
+        steps = optional("pyarrow", "reading tables").Table.from_batches(steps).combine_chunks().to_batches()
+    for batch in steps:
+        yield from cut_batch(batch)
+
+
+def cut_batch(batch: Any) -> Iterator[Any]:
+    """Yield slices of a valid record batch, none of which is much larger than 4 MB unless it is one row."""
+    for start in range(0, batch.num_rows, _MAX_ROWS):
+        yield from _halve(batch.slice(start, _MAX_ROWS))
+
+
+def _halve(batch: Any) -> Iterator[Any]:
+    if batch.num_rows == 1 or sum(map(_measure_column, batch.columns)) <= 2 * _BATCH_BYTES:
+        yield batch
+        return
+    yield from _halve(batch.slice(0, batch.num_rows // 2))
+    yield from _halve(batch.slice(batch.num_rows // 2))
+
+
+def _measure_column(column: Any) -> int:
+    """Return a column's decoded size in bytes. Each row of a categorical gets a copy of its text."""
+    types = optional("pyarrow", "reading tables").types
+    if not types.is_dictionary(column.type):
+        return int(column.nbytes)
+    kind = column.type.value_type
+    if not (types.is_string(kind) or types.is_large_string(kind) or types.is_binary(kind)):
+        return int(column.indices.nbytes)
+    compute = optional("pyarrow.compute", "reading tables")
+    return int(compute.sum(compute.binary_length(column.dictionary).take(column.indices)).as_py() or 0)
