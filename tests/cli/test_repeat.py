@@ -8,7 +8,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
 import zipfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -209,21 +208,19 @@ def test_repeat_reports_changed_inputs_package_versions_and_results(monkeypatch,
         patch.setattr("tokenmill.executors.frozen.software.installed_versions", lambda: {"numpy": "1.0"})
         mill("run mine.yaml --run-dir run")
     Path("in.txt").write_text("other")
-    assert [port["different"] for port in json.loads(mill("repeat run --json").stdout)["results"]] == [
-        ["a.txt"]
-    ] * 2
+    results = json.loads(mill("repeat run --use-new-inputs --json").stdout)["results"]
+    assert [port["different"] for port in results] == [["a.txt"]] * 2
     assert "numpy was 1.0" in caplog.text
-    assert "inputs.text has changed since the run read it" in caplog.text
 
 
-def test_repeat_names_a_same_size_input_edit_as_possible_cause_of_different_results():
+def test_repeat_refuses_a_same_size_input_edit_or_names_it_as_cause_of_different_results():
     mill("run mine.yaml --run-dir run")
     assert "input may have changed" not in mill("repeat run --run-dir same").stdout
     path = Path("in.txt")
     path.write_text(path.read_text()[::-1])
-    later = time.time() + 10  # some file systems keep only whole seconds
-    os.utime(path, (later, later))
-    assert f"the original read it: {path.absolute()} was written again." in mill("repeat run").stdout
+    assert "inputs.text has changed since the run read it" in mill("repeat run", 1).output
+    printed = mill("repeat run --use-new-inputs").stdout
+    assert f"the original read it: {path.absolute()} was written again." in printed
 
 
 def test_repeat_states_whether_the_weights_are_bitwise_the_same(package):
@@ -231,7 +228,7 @@ def test_repeat_states_whether_the_weights_are_bitwise_the_same(package):
     mill("run mine.yaml --run-dir run")
     assert "second.text are bitwise the same" in mill("repeat run").stdout
     Path("in.txt").write_text("other")
-    assert "second.text DIFFER" in mill("repeat run --run-dir other").stdout
+    assert "second.text DIFFER" in mill("repeat run --run-dir other --use-new-inputs").stdout
 
 
 def test_stored_copy_of_a_private_module_keeps_its_permissions_and_is_not_uploaded(package, tmp_path):

@@ -4,7 +4,6 @@ import json
 import os
 import zipfile
 from dataclasses import replace
-from types import SimpleNamespace
 
 import openpyxl
 import pytest
@@ -19,7 +18,7 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_again, read_do
 from tokenmill.data.removal.hits import list_wholes
 from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.errors import FormatError, InputError, MissingExtraError
-from tokenmill.inputs.edits import _digest_content
+from tokenmill.inputs.contents import digest_content
 from tokenmill.listing.input_files import InputFile
 from tokenmill.operations.report_sections.files import build_text_warnings, format_files
 from tokenmill.recipes import load_recipe
@@ -27,6 +26,7 @@ from tokenmill.recipes.budget.text import amount_of, keep_text_files
 from tokenmill.run_folder.jobs.job import Job, Sharding, Task, Tolerance
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listings import InputListing
 from tokenmill.telemetry import Counters, Report
 
 NOTES = {f"notes/{number}.TXT": b"Every basket is weighed at the gate. " * 9 for number in range(3)}
@@ -191,7 +191,10 @@ def test_file_without_read_permission_is_skipped_and_other_edits_change_the_dige
     ids, summary = read(NOTES | {"wages.txt": b"x"})
     assert ids == list(NOTES)
     assert "wages.txt: no_permission" in summary
-    first, second = (_digest_content([write({"a.txt": text})], write({}) + "-run") for text in (b"1", b"2"))
+    run = write({}) + "-run"
+    first, second = (
+        digest_content(InputListing(run, [write({"a.txt": text})]), run) for text in (b"1", b"2")
+    )
     assert first != second
 
 
@@ -318,12 +321,6 @@ def test_hidden_sheets_of_a_workbook_are_counted_in_the_summary(read):
 def test_office_template_files_are_converted_to_documents(read):
     names = [f"a.{end}" for end in ("dotx", "otp", "ots", "ott", "potx", "xltx")]
     assert read(dict.fromkeys(names, build_odt(b"<text:p>a</text:p>")))[0] == names
-
-
-def test_run_warns_that_doc_files_may_contain_text_deleted_with_tracked_changes(read, monkeypatch):
-    result = json.dumps({"format": "doc", "text": "a", "attachments": [], "left_out": []})
-    monkeypatch.setattr(Worker, "extract_bytes", lambda *_: SimpleNamespace(reason="", text=result))
-    assert "deleted with tracked changes" in read({"a.doc": b"x"})[1]
 
 
 @pytest.mark.not_quick

@@ -241,10 +241,13 @@ def test_resume_use_new_inputs_keeps_the_options_set_by_an_earlier_resume(name):
     assert list_attempts() == attempts
 
 
-def test_resume_says_that_use_new_inputs_does_not_apply_to_edited_code():
+def test_resume_use_new_inputs_reruns_edited_code_only_with_update_code():
     start("run filter.yaml")
+    old = read_result("filter.documents")
     edit("code/edited_code.py")
-    assert "does not apply to edited code" in invoke("resume run --use-new-inputs")
+    assert "add --update-code" in invoke("resume run --use-new-inputs", code=1)
+    invoke("resume run --use-new-inputs --update-code")
+    assert read_result("filter.documents") != old
 
 
 @pytest.mark.slow
@@ -300,7 +303,7 @@ def test_unfinished_fine_tuning_can_continue_with_its_copy_of_an_edited_model(co
 
 
 def test_large_job_keeps_its_finished_shards_after_its_code_is_fixed(monkeypatch):
-    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 5)
 
     # A bug in the user's code fails one of two shards.
     Path("rows/b.csv").write_text("text\nbug\n")
@@ -315,23 +318,21 @@ def test_large_job_keeps_its_finished_shards_after_its_code_is_fixed(monkeypatch
     assert "the large job filter would restart" in start(command, code=1)
     invoke("resume run --update-code")
 
-    # A later edit of the input only gives warnings. The first commit is still there.
+    # A later edit of the input is refused, unless the work is kept. The first commit is still there.
     Path("rows/b.csv").write_text("text\nlonger\n")
-    end = start(command).rpartition("report:")[2]
+    assert "add --use-new-inputs" in start(command, code=1)
+    end = start(f"{command} --keep-old-inputs").rpartition("report:")[2]
     assert "its code has changed" in end
-    assert "inputs have changed" in end
+    assert "inputs.rows has changed" in end
     assert commit in list(folders_of("run")["filter"].commits())
 
 
-@pytest.mark.parametrize("is_large", [True, False])
-def test_dry_run_says_whether_finished_work_is_kept_after_an_input_edit(is_large, monkeypatch):
-    if is_large:
-        monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+def test_plan_says_that_run_will_stop_after_an_edit_of_a_large_input(monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 5)
     start("run filter.yaml")
-    assert "inputs have changed" not in start("run filter.yaml --dry-run")
     Path("rows/b.csv").write_text("text\nlonger\n")
-    for shown in (start("run filter.yaml --dry-run"), invoke("resume run --use-new-inputs --dry-run")):
-        assert ("finished work is kept" in shown) == is_large
+    assert "`run` will stop: inputs.rows has changed" in invoke("plan filter.yaml --run-dir run")
+    assert "now use the current files" in invoke("resume run --use-new-inputs --dry-run")
 
 
 def test_only_a_requeue_of_the_original_slurm_job_keeps_work_on_old_inputs(monkeypatch):
@@ -349,7 +350,7 @@ def test_only_a_requeue_of_the_original_slurm_job_keeps_work_on_old_inputs(monke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["model", "scored"])
-def test_edited_model_keeps_old_results_if_the_run_recorded_no_digest_for_it(name):
+def test_edited_model_is_detected_by_the_plan_if_the_run_recorded_no_digest_for_it(name):
     file, command, result = INPUTS[name]
     start(command)
     old = read_result(result)
@@ -358,8 +359,10 @@ def test_edited_model_keeps_old_results_if_the_run_recorded_no_digest_for_it(nam
     Path("run/run.json").write_text(json.dumps(record))
     edit(file)
     Path(file).touch()
-    assert "changed" in start(command)
-    assert (read_result(result) == old) == (name == "model")  # an evaluation's import has always had digests
+    if name == "model":  # an evaluation's import has always had digests
+        assert "add --use-new-inputs" in start(command, code=1)
+    start(f"{command} --use-new-inputs")
+    assert read_result(result) != old
 
 
 @pytest.mark.slow
@@ -404,7 +407,7 @@ def test_log_file_written_next_to_user_code_causes_no_rerun():
     assert list_attempts() == attempts
 
 
-def test_edits_to_model_files_cause_a_rerun_or_a_warning_depending_on_the_file():
+def test_edits_to_model_files_cause_a_rerun_or_an_error_depending_on_the_file():
     Path("code/edited_code.py").write_text(
         "import dataclasses\n@dataclasses.dataclass\nclass Config: ...\ndef run(config: Config, task): ..."
     )
@@ -417,8 +420,10 @@ def test_edits_to_model_files_cause_a_rerun_or_a_warning_depending_on_the_file()
     start("run own.yaml")
     for name in others:
         Path("own", name).write_text("longer")
-    end = start("run own.yaml").rpartition("report:")[2]
-    assert [name for name in others if name in end] == others[:2]
+    refusal = start("run own.yaml", code=1)
+    assert [name for name in others if name in refusal] == others[:2]
+    assert "now use the current files" in start("run own.yaml --use-new-inputs")
+    assert "changed" not in start("run own.yaml")
     Path("own/model.onnx").write_text("[]")
     assert "inputs.own has changed" in start("run own.yaml")
 

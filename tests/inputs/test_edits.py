@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from typer.testing import CliRunner
 
 from tokenmill.cli import app
 from tokenmill.data.readers import read_documents
-from tokenmill.inputs.edits import SHIPPED_FILES
+from tokenmill.inputs.contents import SHIPPED_FILES
 from tokenmill.inputs.finder import HOME
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
@@ -121,26 +122,27 @@ def test_keep_old_inputs_reverts_only_the_most_recent_input_edit(rows, tmp_path)
         assert folders_of("run")["second"].url != old
 
 
-def test_finished_work_is_kept_when_a_large_input_is_edited(rows, monkeypatch, caplog):
-    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
-    invoke(RUN)
-    rows.write_text("text\none\ntwo\n")
-    assert "finished work is kept" in invoke(RUN) + caplog.text
-    assert texts() == ["one"]
-
-
-def test_input_that_shrinks_below_the_size_limit_triggers_a_rerun_like_a_small_one(rows, monkeypatch, caplog):
-    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 10)
+def test_input_that_crosses_the_size_limit_is_read_again_in_both_directions(rows, monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 10)
     rows.write_text("text\none\ntwo\n")
     invoke(RUN)
     rows.write_text("text\nnew\n")
-    Path(folders_of("run")["first"].at("manifest.json")).unlink()
     assert "add --keep-old-inputs" in invoke("resume run", code=1)
     invoke("resume run --keep-old-inputs")
     invoke(RUN)
     assert texts() == ["new"]
     rows.write_text("text\nanother large one\n")
-    assert "finished work is kept" in invoke(RUN) + caplog.text
+    invoke(RUN)
+    assert texts() == ["another large one"]
+
+
+def test_input_that_an_earlier_job_writes_is_listed_when_its_reader_starts(rows, tmp_path):
+    script = {"entry": "tokenmill.mapping.script.run", "layout": "gang", "resources": {"tasks": 1}}
+    script["config"] = {"command": ["cp", "rows/a.csv", "rows/b.csv"]}
+    recipe = RECIPE.replace("config:", "after: [write], config:") + f"  write: {json.dumps(script)}\n"
+    (tmp_path / "recipe.yaml").write_text(recipe)
+    invoke(RUN)
+    assert texts() == ["one", "one"]
 
 
 def test_keep_old_inputs_is_refused_when_a_job_would_have_to_read_the_edited_file(rows):
@@ -193,7 +195,7 @@ def test_gc_keeps_superseded_outputs_that_another_run_may_still_read(rows):
     assert "runs/b/y, or one of its jobs, cannot be read" in invoke("gc runs --superseded", code=1)
     assert old.exists()
     Path("runs/b/y").rename("runs/a/y")
-    assert "runs/a/y, or one of its jobs, cannot be read" in invoke("gc runs/a/x --superseded")
+    assert "runs/a/y, or one of its jobs, cannot be read" in invoke("gc runs/a/x --superseded", code=1)
     assert old.exists()
 
     # It is kept when the reading run cannot be found, until the record of that reader is deleted.
@@ -205,15 +207,16 @@ def test_gc_keeps_superseded_outputs_that_another_run_may_still_read(rows):
     assert not old.exists()
 
 
-def test_run_without_recorded_digests_still_detects_added_and_deleted_input_files(rows, tmp_path, caplog):
+def test_run_without_recorded_digests_still_detects_added_and_deleted_input_files(rows, tmp_path):
     invoke(RUN)
     record = json.loads((tmp_path / "run/run.json").read_text())
     del record["first_contents"]
     (tmp_path / "run/run.json").write_text(json.dumps(record))
+    plan = Path(folders_of("run")["first"].at("plan.jsonl"))
+    plan.write_text(re.sub(r" \d+ sha256:\w+", "", plan.read_text()))  # such a run has recorded only sizes
     os.utime(rows, (rows.stat().st_mtime + 99,) * 2)
     for _ in range(2):
-        caplog.clear()
-        assert "was written again" in invoke(RUN) + caplog.text
+        assert "may have changed" in invoke(RUN)
     rows.with_name("b.csv").write_text("text\ntwo\n")
     invoke(RUN)
     assert texts() == ["one", "two"]

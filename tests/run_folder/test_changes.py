@@ -1,4 +1,4 @@
-"""Inputs that change between launches: reported if results depend on the old ones, else read again."""
+"""Inputs that change between launches: refused if results depend on the old ones, else read again."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ import pytest
 from entries import make_recipe
 
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.errors import JobError
+from tokenmill.errors import InputChangedError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.changes import _is_deleted, changed_inputs
 from tokenmill.run_folder.ledger import JobFolder
@@ -27,7 +27,7 @@ def written(run: Path) -> str:
     return "".join(Path(upper(run).at(output["path"])).read_text() for output in manifest["outputs"])
 
 
-def test_changed_input_files_are_reported_and_finished_outputs_are_kept(
+def test_changed_input_files_are_refused_and_finished_outputs_are_kept(
     text_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     recipe, run = make_recipe(text_folder), tmp_path / "run"
@@ -39,23 +39,20 @@ def test_changed_input_files_are_reported_and_finished_outputs_are_kept(
         file.write("one more\n")
     (text_folder / "3.jsonl").write_text("a new file\n")
     (text_folder / "1.jsonl").unlink()  # no job needs it any more
-    later = os.stat(upper(run).at("plan.jsonl")).st_mtime + 10
-    os.utime(text_folder / "2.jsonl", (later, later))
-    run_recipe(recipe, str(run), LocalExecutor())
-    assert "job upper: inputs have changed" in caplog.text
-    for words in ("0.jsonl had 2,200 bytes, now has 2,209", "2.jsonl was written again", "3.jsonl is new"):
-        assert words in caplog.text
-    assert caplog.text.count("have changed") == 1, "what other jobs write is their own matter"
+    os.utime(text_folder / "2.jsonl", (5, 5))  # a small file that was only touched is no change
+    with pytest.raises(InputChangedError, match="since the job upper read it") as refusal:
+        run_recipe(recipe, str(run), LocalExecutor())
+    changes = ["0.jsonl had 2,200 bytes, now has 2,209", "1.jsonl no longer exists", "3.jsonl is new"]
+    assert refusal.value.got == "; ".join(f"{text_folder}/{change}" for change in changes)
     assert written(run) == before
 
 
-def test_deleted_input_file_is_reported_unless_whole_input_folder_is_gone(text_folder, tmp_path, caplog):
+def test_deleted_input_file_is_refused_unless_whole_input_folder_is_gone(text_folder, tmp_path, caplog):
     recipe, run = make_recipe(text_folder), tmp_path / "run"
     run_recipe(recipe, str(run), LocalExecutor())
     (text_folder / "1.jsonl").unlink()
-    run_recipe(recipe, str(run), LocalExecutor())
-    assert f"finished work is kept as it is: {text_folder}/1.jsonl no longer exists. " in caplog.text
-    caplog.clear()
+    with pytest.raises(InputChangedError, match="no longer exists"):
+        run_recipe(recipe, str(run), LocalExecutor())
     shutil.rmtree(text_folder)
     run_recipe(recipe, str(run), LocalExecutor())
     assert "changed" not in caplog.text
@@ -73,8 +70,8 @@ def test_file_displaced_from_first_n_selection_is_not_reported_as_deleted(text_f
     recipe = replace(recipe, inputs=dict.fromkeys(recipe.inputs, (f"{text_folder}#first=2",)))
     run_recipe(recipe, str(run), LocalExecutor())
     (text_folder / "00.jsonl").write_text("a new file\n")
-    run_recipe(recipe, str(run), LocalExecutor())
-    assert "00.jsonl is new. " in caplog.text
+    run_recipe(recipe, str(run), LocalExecutor(), retry_failed=True)
+    assert "00.jsonl is new" in caplog.text
     assert "no longer exists" not in caplog.text
 
 

@@ -14,7 +14,7 @@ from tokenmill.run_folder.reading import folders_of
 REPOSITORY = "datasets/team/web"
 
 
-def test_hub_commit_made_after_planning_is_ignored_by_run_and_resume(hub, tmp_path, caplog):
+def test_hub_commit_made_after_planning_is_ignored_by_resume_and_refused_by_run(hub, tmp_path):
     hub.commit(REPOSITORY, {"0.parquet": table(range(40)), "1.parquet": table(range(40, 80))})
 
     def commit_and_fail(path, first):
@@ -29,9 +29,11 @@ def test_hub_commit_made_after_planning_is_ignored_by_run_and_resume(hub, tmp_pa
     assert "502" in result.output
     assert "damaged" not in result.output
     hub.fault = lambda path, first: None
-    assert invoke("resume", tmp_path / "run").exit_code == 0
+    assert "`resume` keeps to the files that were listed first" in invoke("resume", tmp_path / "run").output
     assert ids(tmp_path / "run") == list(range(80))
-    assert "the run still uses the files that it was planned with" in caplog.text
+    assert "add --use-new-inputs" in read(f"hf://{REPOSITORY}", tmp_path / "run").output
+    assert invoke("resume", tmp_path / "run", "--use-new-inputs").exit_code == 0
+    assert ids(tmp_path / "run") == [*range(100, 140), *range(9)]
 
 
 def test_expired_hub_token_is_reported_and_resume_works_with_new_token(hub, tmp_path, monkeypatch):
@@ -60,7 +62,7 @@ def test_input_file_changed_mid_run_fails_and_resume_reads_only_its_new_version(
     web, tmp_path, monkeypatch, is_remote, new
 ):
     # A small local input is read again as a whole after an edit (see test_edits.py), so lower that limit.
-    monkeypatch.setattr("tokenmill.inputs.edits.MAX_SMALL_BYTES", 5)
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 5)
     first, second = web.root / "0.jsonl", web.root / "1.jsonl"
     first.write_bytes(lines(range(100, 140)))
     second.write_bytes(lines(range(140, 200)))
@@ -90,7 +92,7 @@ def test_input_file_changed_mid_run_fails_and_resume_reads_only_its_new_version(
     assert invoke("verify", tmp_path / "run").exit_code == 0
 
 
-def test_changed_input_fails_later_job_if_a_completed_job_read_the_old_version(web, tmp_path, caplog):
+def test_changed_input_fails_later_job_if_a_completed_job_read_the_old_version(web, tmp_path):
     path, run, recipe = web.root / "0.jsonl", tmp_path / "run", tmp_path / "two.yaml"
     path.write_bytes(lines(range(5)))
     recipe.write_text(
@@ -104,8 +106,12 @@ def test_changed_input_fails_later_job_if_a_completed_job_read_the_old_version(w
     web.fault = change
     words = ("--executor", "local", "--set", f"inputs.source={web.url}/0.jsonl")
     assert invoke("run", recipe, "--run-dir", run, *words).exit_code == 1
-    assert invoke("resume", run).exit_code == 1
-    assert "the complete job read is based on its earlier version" in caplog.text
+    web.fault = lambda target, first: None
+    for flags in ((), ("--keep-old-inputs",)):
+        result = invoke("resume", run, *flags)
+        assert (result.exit_code, "restore them" in result.output) == (1, True)
+    assert invoke("resume", run, "--use-new-inputs").exit_code == 0
+    assert ids(run) == list(range(6))
 
 
 def test_common_crawl_shard_plan_is_rebuilt_without_contacting_the_mirror(web, tmp_path, monkeypatch):

@@ -30,13 +30,14 @@ from tokenmill.api.hardware import (
     with_placed_hardware,
     with_run_hardware,
 )
+from tokenmill.api.model_servers import follow_served_models
 from tokenmill.api.notifications import (
     Notifier,
     NotifyOptions,
     check_targets,
+    refuse_unsaved_targets,
     save_notify_options,
     warn_if_detached,
-    warn_of_unsaved_targets,
 )
 from tokenmill.api.options import (
     ControllerOption,
@@ -64,7 +65,6 @@ from tokenmill.api.run_notices import (
     print_outlook,
     print_stops,
     warn_of_fabric_settings,
-    warn_of_signed_inputs,
     warn_of_stale_modules,
 )
 from tokenmill.api.run_secrets import with_secrets
@@ -105,6 +105,8 @@ from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
 from tokenmill.recipes.loading import describe_conflicts
+from tokenmill.recipes.lost_results import refuse_lost_results
+from tokenmill.recipes.read_checkpoints import refuse_outdated_checkpoints
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.changes import collect_kept_work
 from tokenmill.run_folder.files.paths import is_run
@@ -231,6 +233,8 @@ def load_run(
         _keep_finished_sizes(recipe, run_dir, full_overrides) if is_filled and is_run(run_dir) else ()
     )
     command = describe_command(recipe, [*full_overrides, *size_overrides])
+    if not manner.keep_old_inputs:
+        refuse_outdated_checkpoints(command.overrides, run_dir)
     loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     for line in describe_conflicts(recipe, full_overrides):
@@ -273,6 +277,9 @@ def start_run(
         return None
     changes = _print_changes(run)
     executor = _make_checked_executor(run, manner, placement)
+    detach = manner.detach or manner.controller != "process"
+    if detach:
+        refuse_unsaved_targets(telling)
     # Fit the recipe to the hardware and the free cores. A dry run ends after this step.
     loaded = run.recipe
     estimates: dict[str, JobEstimate] = {}
@@ -301,16 +308,14 @@ def start_run(
     if not run.is_recorded:
         check_estimates(estimates)
         print_outlook(loaded, estimates, output)
-        warn_of_signed_inputs(loaded, run_dir)
     check = run.check or check_run(loaded, run_dir, executor, admission_options, is_dry_run=False)
     enforce_check(check, loaded, run_dir, executor)
-    detach = manner.detach or manner.controller != "process"
     policy = ExecutorAdapter(executor).limit_policy
     if policy and detach and nodes_can_submit(executor):
         policy.keeps_slot = True  # for the controller that continues the run
     loaded = prepare_run(loaded, run_dir, executor, is_recorded=run.is_recorded)
-    if detach:
-        _warn_of_notifications(telling, manner, executor)
+    if manner.detach and manner.controller == "process":
+        warn_if_detached(telling, executor)
     driver_arguments = DriverArguments(
         recipe=with_secrets(loaded, executor),
         executor=executor,
@@ -365,6 +370,7 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
         keeps_old=mode.keep_old_inputs,
         uses_new=mode.use_new_inputs,
         is_resume=run.resumption is not None,
+        keeps_code=run.keeps_code,
         is_recorded=run.is_recorded,
         is_plan=mode.dry_run,
         modules=find_user_modules(placement) if run.shows_changes else None,
@@ -373,6 +379,7 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
     # These lines announce what the command will do, so they are printed only if nothing below refuses it.
     announcements: list[str] = []
     recipe = follow_edits(run.recipe, run.run_dir, announcements.append, options)
+    recipe = follow_served_models(recipe, run.run_dir, announcements.append, options)
     recipe = continue_trainings(
         recipe,
         run.run_dir,
@@ -380,6 +387,7 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
         is_recorded=run.is_recorded,
         is_filled=run.is_filled,
         is_dry_run=mode.dry_run,
+        may_restart=mode.use_new_inputs,
     )
     has_asked = options.is_resume and is_at_terminal()  # ``continue_trainings`` has then asked the user
     if not (mode.keep_old_inputs or mode.use_new_inputs):
@@ -482,12 +490,6 @@ def _warn_of_stops(stops: Sequence[str], *, has_plan_command: bool) -> None:
         line += ". A dry run exits with 0 for this, but `tokenmill plan --check` exits with 1"
     sys.stdout.flush()  # keeps the warning last if both streams go to one file
     print_warning(line)
-
-
-def _warn_of_notifications(notify_options: NotifyOptions, mode: RunMode, executor: Executor) -> None:
-    if mode.controller == "process":
-        warn_if_detached(notify_options, executor)
-    warn_of_unsaved_targets(notify_options)
 
 
 def leave_run(
@@ -635,7 +637,7 @@ def _drive_and_report(
     silent = output.quiet or output.json
     try:
         with interruptible(), torchrun_context, stdout_to_stderr(), progress(silent=silent) as display:
-            run_recipe(
+            statuses = run_recipe(
                 arguments.recipe,
                 run_dir,
                 arguments.executor,
@@ -647,6 +649,7 @@ def _drive_and_report(
             # The live display stays on the screen, so it must show the final state.
             if watcher is not None and display.wants_views:
                 display.tick(latest_statuses, watcher.poll(latest_statuses, skipped=unpolled_jobs))
+        refuse_lost_results(arguments.recipe, run_url, statuses)
     except BaseException as raised:
         error = raised
         if isinstance(error, KeyboardInterrupt):  # the tasks have stopped since the driver's last poll

@@ -125,7 +125,13 @@ def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
     options = recall_options(new_url, typed_options)
     with contextlib.chdir(options.working_dir):
         overrides = parse_overrides(options.overrides)
-        recipe = load_repetition(run_url, overrides, options.reuse, manner.write_outside or ())
+        recipe = load_repetition(
+            run_url,
+            overrides,
+            options.reuse,
+            manner.write_outside or (),
+            uses_new_inputs=manner.use_new_inputs,
+        )
     if not manner.dry_run:
         save_options(new_url, options)
     return recipe

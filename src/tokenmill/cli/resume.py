@@ -105,7 +105,8 @@ class ResumeOptions(PlacementOptions):
         bool,
         typer.Option(
             "--use-new-inputs",
-            help="Restart the jobs whose input rows or model have changed, with the same options.",
+            help="Restart the jobs whose input rows or model have changed, and a training job that cannot "
+            "continue with the changed options.",
         ),
     ] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and stop.")] = False

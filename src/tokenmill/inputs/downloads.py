@@ -14,14 +14,10 @@ from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, TOKENIZER_INPUTS
 from tokenmill.run_folder.lineage import is_import_in_place
 
 __all__ = ["NAMED_INPUTS", "TOKENIZER_INPUTS", "describe_models", "download_models"]
-
-TOKENIZER_INPUTS = ("tokenizer", "reward_tokenizer")
-NAMED_INPUTS = (*MODEL_INPUTS, *TOKENIZER_INPUTS, "adapter")
-"""Inputs of a job that may be given by their name on the Hub."""
 
 
 def download_models(recipe: Recipe, run_dir: str) -> None:

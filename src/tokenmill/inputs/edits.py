@@ -7,75 +7,52 @@ new folders. A run without edits therefore has the same identities as in earlier
 brings the earlier results back. *Work* means whatever a job has stored so far, finished or not.
 
 ``model_digests`` defines the content of a model, and ``code_edits`` compares the code. Large data and remote
-inputs are not hashed, and keep their finished work (see ``run_folder.changes``).
+inputs are not hashed. Their files are compared with the jobs' plans (see ``run_folder.listings``), and their
+jobs restart only with ``--use-new-inputs``. A digest of the listing then follows the digest of the content.
 """
 
 import hashlib
-import os
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.inputs.code_edits import follow_code, with_label
-from tokenmill.inputs.downloads import NAMED_INPUTS, TOKENIZER_INPUTS
-from tokenmill.inputs.finder import input_home
+from tokenmill.inputs.contents import LARGE, GivenInput, digest_content, find_inputs
 from tokenmill.inputs.kept_selections import keep_selections
 from tokenmill.inputs.model_digests import ModelDigests
-from tokenmill.listing.locations import list_input, needs_pin
-from tokenmill.listing.repositories import commit_of
-from tokenmill.run_folder.changes import REWRITTEN, describe_changes, find_input_changes, is_fresh
+from tokenmill.inputs.reading_jobs import (
+    find_begun_readers,
+    find_pending_readers,
+    find_readers,
+    match_readers,
+)
+from tokenmill.listing.cache import chosen_pins
+from tokenmill.listing.locations import Listing
+from tokenmill.run_folder.changes import InputChange, describe_changes, has_checkpoints, is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run, parse_job_path
-from tokenmill.run_folder.files.places import replace_paths, split_move
-from tokenmill.run_folder.graph import MODEL_PREFIX, code_key, content_key, lay_out, source_of
+from tokenmill.run_folder.graph import MODEL_PREFIX, code_key, lay_out
 from tokenmill.run_folder.jobs.job import InputContents, Recipe
 from tokenmill.run_folder.jobs.plan import load_header
-from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, RESUME_INPUT
-from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import is_import_in_place, is_training
+from tokenmill.run_folder.lineage import is_training
+from tokenmill.run_folder.listings import InputListing, is_large, select_needed, select_repaired
 from tokenmill.run_folder.reading import (
+    find_original,
     folders_of,
-    list_job_folders,
-    read_first_paths,
     read_run,
-    skip_if_damaged,
 )
-from tokenmill.run_folder.restore import jobs_to_do
 
 __all__: list[str] = []
 
-MAX_SMALL_BYTES = 100_000_000
-"""An input of up to this size is hashed by every ``run`` and ``resume``."""
-MAX_SMALL_FILES = 1000
-_LARGE = "large"
-"""Placeholder for the digest of a local input beyond these limits."""
 _UNKNOWN = "unknown"
 """Placeholder for the digest of content that an earlier release read without hashing it."""
 _KEEP_OPTION = "--keep-old-inputs"
 _NEW_OPTION = "--use-new-inputs"
-SHIPPED_FILES = frozenset(
-    [
-        "data/quickstart_sources.yaml",
-        "data/rubrics/educational.txt",
-        "data/url_lists/README.md",
-        "data/url_lists/domains.txt",
-        "data/url_lists/hard_words",
-        "data/url_lists/soft_words",
-        "data/url_lists/substrings",
-        "evaluation/capitals.yaml",
-        "evaluation/school.yaml",
-        "evaluation/sums.yaml",
-    ]
-)
-"""The shipped inputs below ``configs``, which an upgrade may change and which never count as edits.
-
-They are listed by name because users of a checkout add their own files to that folder.
-"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +68,8 @@ class EditOptions:
     """
     is_resume: bool = False
     """Whether the command is ``resume``, which keeps the work of earlier code and of an earlier model."""
+    keeps_code: bool = False
+    """Whether the command is ``resume`` without ``--update-code``."""
     is_recorded: bool = False
     """Whether the command resumes the recorded recipe without changing any value.
 
@@ -104,18 +83,6 @@ class EditOptions:
     """Whether the jobs run in this process, and so use the modules that it has already imported."""
 
 
-_InputKind = Literal["data", "model", "adapter", "tokenizer"]
-
-
-@dataclass(frozen=True)
-class _LocalInput:
-    """A recipe input on a local file system."""
-
-    name: str
-    paths: tuple[str, ...]
-    kind: _InputKind
-
-
 def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
     """Return the recipe with the edits that are recorded in its run, if the run exists."""
     if not is_run(run_url):
@@ -124,7 +91,7 @@ def with_recorded_edits(recipe: Recipe, run_url: str) -> Recipe:
 
 
 def follow_edits(recipe: Recipe, run_dir: str, report: Callable[[str], None], options: EditOptions) -> Recipe:
-    """Return the recipe updated for the current content of its local inputs and of its code.
+    """Return the recipe updated for the current content of its inputs and of its code.
 
     Nothing is written.
 
@@ -135,7 +102,8 @@ def follow_edits(recipe: Recipe, run_dir: str, report: Callable[[str], None], op
         options: the options of the command.
 
     Raises:
-        InputChangedError: ``resume`` would replace work, or the work to keep is missing or unfinished.
+        InputChangedError: a large input has changed, ``resume`` would replace work, or the work to keep is
+            missing or unfinished.
     """
     if options.is_plan and not is_run(run_dir):
         return recipe
@@ -153,7 +121,8 @@ class _Comparison:
         self._report = report
         self._options = options
         self._recipe = with_recorded_edits(recipe, self._url)
-        self._inputs = _find_local_inputs(recipe, self._url)
+        self._inputs, self._exempt_inputs = find_inputs(recipe, self._url)
+        self._listings = {key: InputListing(self._url, given.paths) for key, given in self._inputs.items()}
         record = read_run(self._url) if is_run(self._url) else {}
         self._modules = options.modules if record else None
         self._models = ModelDigests(self._url, record.get("file_stamps", {}))
@@ -163,14 +132,16 @@ class _Comparison:
         self._first: dict[str, str] = dict(record.get("first_contents", {}))
         self._earlier: dict[str, str] = dict(record.get("earlier_contents", {}))
         self._replaced: dict[str, str] = {}
-        self._verified: list[str] = []  # the keys of the inputs whose content has a real digest
-        self._uncompared: list[str] = []  # the files in a model's folder that its digest does not cover
+        self._undone: set[str] = set()  # the keys of the inputs that return to their earlier content
+        self._pins: dict[tuple[str, ...], Listing] = {}  # the chosen files, by an input's paths
+        self._repaired: set[str] = set()
         self._warnings: list[str] = []
+        self._digests = {key: self._digest(key) for key in self._inputs}  # of the current contents
 
     def follow(self) -> Recipe:
         """Return the recipe with its edits, and with the contents that the driver will record."""
         options = self._options
-        digests = {key: self._digest(key) for key in self._inputs}
+        digests = self._digests
 
         # Return to the earlier jobs where the command or a requeue asks for that.
         if options.keeps_old and not self._is_requeued:
@@ -179,20 +150,22 @@ class _Comparison:
             self._recipe = keep_selections(self._recipe, self._url)
 
         # Follow the edits of the inputs, and then those of the code.
+        readers = {key: self._find_begun_readers(key) for key in digests}
         for key, digest in digests.items():
-            self._follow_input(key, digest)
-        keeps_old_code = options.keeps_old or options.is_resume or self._is_requeued
-        if self._modules and not keeps_old_code:
+            self._follow_input(key, digest, readers[key])
+        self._pin_exempt_inputs()
+        for listing in self._pins.values():
+            chosen_pins().update({(self._url, path): files for path, files in listing.items()})
+        restarts_on_code = (
+            options.uses_new if options.is_resume else not (options.keeps_old or self._is_requeued)
+        )
+        if self._modules and restarts_on_code:
             self._follow_code(self._modules)
-        if self._modules and options.is_resume and options.uses_new:
-            _, changes = follow_code(self._recipe, self._url, self._modules)
-            if changes:
-                self._warn(f"with `resume`, {_NEW_OPTION} does not apply to edited code; use `tokenmill run`")
         contents = InputContents(
             first=self._first,
             earlier=self._replaced or self._earlier,
-            verified=tuple(self._verified),
-            uncompared=frozenset(self._uncompared),
+            listings=self._pins,
+            repaired=frozenset(self._repaired),
             stamps=self._models.stamps,
             slurm_job=_name_slurm_start(),
             slurm_job_name=variable("SLURM_JOB_NAME"),
@@ -200,109 +173,278 @@ class _Comparison:
         )
         return replace(self._recipe, contents=contents)
 
-    def _find_recorded(self, key: str) -> str | None:
-        """Return the digest of the content that the run last used for an input, or None."""
+    def _find_label(self, key: str) -> str | None:
+        """Return what stands for an input's content in the run: a digest, and possibly that of a listing."""
         return self._recipe.edits.get(key, self._first.get(key))
 
-    def _list_model_files(self, given: _LocalInput) -> list[str]:
+    def _find_recorded(self, key: str) -> str | None:
+        """Return the digest of the content that the run last used for an input, or None."""
+        label = self._find_label(key)
+        return label and label.partition(" ")[0]
+
+    def _list_model_files(self, given: GivenInput) -> list[str]:
         return self._models.list_files(given.paths, has_weights=given.kind != "tokenizer")
 
     def _digest(self, key: str) -> str:
-        """Compute the digest of an input's current content."""
-        local_input = self._inputs[key]
+        """Compute the digest of an input's current content. It is empty if the files are gone."""
+        given = self._inputs[key]
+        listing = self._listings[key]
         recorded_digest = self._find_recorded(key) or _UNKNOWN
         # Earlier releases hashed a tokenizer or an adapter as data, and their runs continue to do so.
-        if local_input.kind == "data" or not recorded_digest.startswith((MODEL_PREFIX, _UNKNOWN)):
-            return _digest_content(local_input.paths, self._url)
-        return self._models.digest(self._list_model_files(local_input))
+        is_model = given.kind != "data" and recorded_digest.startswith((MODEL_PREFIX, _UNKNOWN))
+        if not is_model or not all(map(storage.is_local, given.paths)):
+            return digest_content(listing, self._url)
+        digest = self._models.digest(self._list_model_files(given))
+        listing.add_checksums(self._models.hash_small_files(listing.files))
+        return digest
 
-    def _follow_input(self, key: str, digest: str) -> None:
-        """Compare one input's current ``digest`` with the record, and update the recipe if it was edited."""
-        local_input = self._inputs[key]
+    def _find_begun_readers(self, key: str) -> list[JobFolder]:
+        paths = self._inputs[key].paths
+        return find_begun_readers(self._recipe, paths, self._url, with_last_jobs=key not in self._undone)
+
+    def _find_changes(self, key: str, digest: str, readers: Sequence[JobFolder]) -> list[InputChange]:
+        """Return the files of an input that differ from the plans of ``readers``."""
+        given = self._inputs[key]
+        changes = self._listings[key].find_changes(readers)
+        is_verified = digest == self._find_recorded(key) and digest != LARGE
+        if not digest.startswith(MODEL_PREFIX):
+            return [
+                change for change in changes if not is_verified or change.kind not in ("touched", "suspected")
+            ]
+        # Logs and results may come and go in a model's folder. Its other files count if they are modified.
+        model_files = self._list_model_files(given)
+        other_files = self._models.list_other_files(given.paths, model_files)
+        return [
+            change
+            for change in changes
+            if (change.url in model_files and not is_verified)
+            or (change.url in other_files and change.kind != "new")
+        ]
+
+    def _follow_input(self, key: str, digest: str, begun: Sequence[JobFolder]) -> None:
+        """Compare one input with the record, choose its listing, and update the recipe if it was edited.
+
+        ``digest`` stands for its current content, and the jobs ``begun`` have work on the recorded content.
+        """
+        given = self._inputs[key]
+        listing = self._listings[key]
         recorded_digest = self._find_recorded(key)
-        # The files are gone or unreadable, or were and still are too large to hash.
-        if not digest or recorded_digest == digest == _LARGE:
+        keeps_commit = self._options.is_resume or self._options.keeps_old or self._is_requeued
+        if (keeps_commit or find_original(self._url)) and not self._options.uses_new:
+            self._pins[given.paths] = listing.current_or_pinned_commit
+        else:
+            self._pins[given.paths] = listing.current
+        if not digest:  # the files are gone or unreadable, which a job that still needs them reports
+            self._pins[given.paths] = listing.keep(begun, {file.url for file in listing.files})
             return
-        readers = _find_readers(self._url, local_input.paths) if digest != recorded_digest else []
-        if recorded_digest is None and not self._is_edited_without_record(key, digest, readers):
+        changes = self._find_changes(key, digest, begun)
+        readers = find_readers(self._url, given.paths) if digest != recorded_digest else []
+        if recorded_digest is None:
+            is_edited = self._is_edited_without_record(key, digest, changes, readers)
+        else:
+            is_edited = digest != recorded_digest
+        if not is_edited:
+            if changes:
+                self._follow_listing(key, digest, changes, begun)
+            elif begun and not digest.startswith(MODEL_PREFIX):
+                self._pins[given.paths] = listing.keep(begun, ())
             return
-        if readers and self._keep_work(key, digest):
-            return
-        if digest != _LARGE:  # all large contents have this placeholder
-            self._verified.append(content_key(local_input.paths))
-        if digest.startswith(MODEL_PREFIX):
-            self._uncompared += self._models.list_other_files(
-                local_input.paths, self._list_model_files(local_input)
-            )
-        # Unchanged content needs nothing more. What follows handles new content.
-        if digest == recorded_digest:
+        if readers and self._keep_work(key, digest, changes, begun):
             return
         if self._options.is_recorded and not (self._is_requeued or self._options.uses_new):
-            _refuse_lost_work(
-                self._recipe, local_input.name, local_input.paths, self._run_dir, recorded_digest
-            )
-        # If no job has read the input yet, the new content simply counts as the first.
+            _refuse_lost_work(given, self._run_dir, recorded_digest, self._advise_keeping(key, changes))
         if readers:
-            self._first.setdefault(key, _UNKNOWN)
-            self._replaced[key] = recorded_digest or _UNKNOWN
-            self._report_input(local_input, is_large_again=digest == self._first[key] == _LARGE)
-        else:
+            self._restart(key, self._label_listing(key, digest) if digest == LARGE else digest)
+        else:  # no job has read the input yet, so the new content simply counts as the first
             self._first[key] = digest
-        self._recipe = _with_content(self._recipe, key, digest, self._first)
+            self._recipe = _with_content(self._recipe, key, digest, self._first)
 
-    def _is_edited_without_record(self, key: str, digest: str, readers: Sequence[JobFolder]) -> bool:
+    def _restart(self, key: str, label: str) -> None:
+        """Give the jobs that depend on an input new folders, in which they read its current files."""
+        given = self._inputs[key]
+        self._replaced[key] = self._find_label(key) or _UNKNOWN
+        self._first.setdefault(key, _UNKNOWN)
+        self._pins[given.paths] = self._listings[key].current
+        self._report_edit(f"inputs.{given.name}", ", ".join(given.paths))
+        self._recipe = _with_content(self._recipe, key, label, self._first)
+
+    def _label_listing(self, key: str, digest: str) -> str:
+        """Return a new label for the current files, which ``digest`` does not tell from the old ones."""
+        rows = [self._find_label(key), *((file.url, file.version) for file in self._listings[key].files)]
+        return f"{digest} {hashlib.sha256(ascii(rows).encode()).hexdigest()}"
+
+    def _is_edited_without_record(
+        self, key: str, digest: str, changes: Sequence[InputChange], readers: Sequence[JobFolder]
+    ) -> bool:
         """For an input without a recorded digest, return whether the jobs' own records prove an edit.
 
         If those records show no change, ``digest`` is noted as the input's first content.
         """
-        local_input = self._inputs[key]
-        if local_input.kind == "data":
-            urls = [file.url for path in local_input.paths for file in list_input(path)]
-        else:
-            urls = self._list_model_files(local_input)
-        change_kinds = set() if digest == _LARGE else _find_changes(readers, set(urls))
-        if local_input.kind == "model" and any(
-            self._models.differs_from_import(reader, urls) for reader in readers
-        ):
-            return True
-        if not change_kinds:
+        given = self._inputs[key]
+        if digest.startswith(MODEL_PREFIX) and given.kind == "model":
+            urls = self._list_model_files(given)
+            if any(self._models.differs_from_import(reader, urls) for reader in readers):
+                return True
+        if not changes or digest == LARGE:
             self._first[key] = digest
-        # A newer modification time alone may come from a copy, so the job only warns about it.
-        return local_input.kind != "model" and not change_kinds <= {REWRITTEN}
+            return False
+        return given.kind != "model" and any(
+            change.kind not in ("touched", "suspected") for change in changes
+        )
 
-    def _keep_work(self, key: str, digest: str) -> bool:
+    def _follow_listing(
+        self, key: str, digest: str, changes: Sequence[InputChange], begun: Sequence[JobFolder]
+    ) -> None:
+        """Handle changed files that no digest covers. Only a flag restarts their costly jobs."""
+        options = self._options
+        given = self._inputs[key]
+        if options.uses_new:
+            self._restart(key, self._label_listing(key, digest))
+            return
+        repaired = select_repaired(changes, begun) if options.is_resume and not options.keeps_old else []
+        self._repaired.update(change.url for change in repaired)
+        changes = [change for change in changes if change.url not in self._repaired]
+        certain = [change for change in changes if change.kind != "suspected"]
+        is_readable = all(change.kind in ("new", "superseded") for change in certain)
+        if options.keeps_old:
+            keeper = _KEEP_OPTION
+        elif self._is_requeued:
+            keeper = "a requeued job"
+        elif not certain:
+            keeper = "the run, which has not recorded enough to tell,"
+        elif options.is_resume and (is_readable or given.kind == "model"):
+            keeper = "`resume`"
+        else:
+            raise self._build_refusal(key, certain, begun)
+        self._keep_files(key, changes, begun)
+        if changes:
+            has_changed = "has changed" if certain else "may have changed"
+            self._warn(
+                f"inputs.{given.name} {has_changed} ({_describe(changes)}), but {keeper} keeps to the files "
+                f"that were listed first. For the current files, pass {_NEW_OPTION}"
+            )
+
+    def _build_refusal(
+        self, key: str, changes: Sequence[InputChange], begun: Sequence[JobFolder]
+    ) -> InputChangedError:
+        given = self._inputs[key]
+        fix = f"to rerun its jobs on the current files, add {_NEW_OPTION}; "
+        if all(change.kind == "touched" for change in changes):
+            fix += f"if the files were only touched or copied, add {_KEEP_OPTION}"
+        elif select_repaired(changes, begun) == changes:
+            fix += f"to repeat only the shards of these files: tokenmill resume {shlex.quote(self._run_dir)}"
+        else:
+            fix += f"to keep the results from the earlier files, {self._advise_keeping(key, changes)}"
+        return InputChangedError(
+            f"inputs.{given.name} has changed since the job {begun[0].job.name} read it",
+            where=f"{', '.join(given.paths):.200}",
+            expected="the files that the run has used so far",
+            got=_describe(changes),
+            fix=fix,
+        )
+
+    def _advise_keeping(self, key: str, changes: Sequence[InputChange]) -> str:
+        return (
+            "restore them"
+            if self._find_mixing_jobs(key, changes, trusts_user=True)
+            else f"add {_KEEP_OPTION}"
+        )
+
+    def _find_mixing_jobs(
+        self, key: str, changes: Sequence[InputChange], *, trusts_user: bool
+    ) -> list[JobFolder]:
+        """Return the jobs that would mix new files into the old work, since they still need an old file.
+
+        With ``trusts_user``, a file that may only have been touched counts as the old file.
+        """
+        given = self._inputs[key]
+        pending = find_pending_readers(self._recipe, given.paths, self._url)
+        recorded_digest = self._find_recorded(key)
+        if recorded_digest not in (None, LARGE, _UNKNOWN, self._digests[key]):
+            # The digest proves an edit. Jobs can only keep to their files if these are all still there.
+            is_grown = bool(changes) and all(change.kind == "new" for change in changes)
+            return [] if is_grown and given.kind == "data" else pending
+        blocking = [change for change in changes if change.kind != "touched" or not trusts_user]
+        return pending if select_needed(blocking, pending) else []
+
+    def _keep_files(self, key: str, changes: Sequence[InputChange], begun: Sequence[JobFolder]) -> None:
+        """Pin the files that the work on an input is based on, and refuse if a job needs one that is lost."""
+        given = self._inputs[key]
+        if mixing := self._find_mixing_jobs(key, changes, trusts_user=self._options.keeps_old):
+            keeps_touched = not self._find_mixing_jobs(key, changes, trusts_user=True)
+            names = ", ".join(folder.folder_name.rpartition("-")[0] for folder in mixing)
+            how_to_keep = (
+                f"if they were only touched, add {_KEEP_OPTION}" if keeps_touched else "restore them"
+            )
+            raise InputChangedError(
+                f"inputs.{given.name} has changed, and jobs still need its earlier files",
+                where=_describe(changes) or ", ".join(given.paths),
+                got=f"jobs that are new, changed, unfinished or released: {names}",
+                fix=f"{how_to_keep}; to use the current files, pass {_NEW_OPTION} instead",
+            )
+        # The run adopts the new times of touched files only if it must read them. Otherwise the next command
+        # still sees the change.
+        adopts_touched = bool(self._find_mixing_jobs(key, changes, trusts_user=False))
+        adopted_kinds = ("suspected", "touched") if adopts_touched else ("suspected",)
+        kept_urls = {change.url for change in changes if change.kind not in adopted_kinds}
+        if given.kind != "data":  # not all changes in a model's folder are listed
+            kept_urls.update(file.url for file in self._listings[key].files if not adopts_touched)
+        self._pins[given.paths] = self._listings[key].keep(begun, kept_urls)
+
+    def _keep_work(
+        self, key: str, digest: str, changes: Sequence[InputChange], begun: Sequence[JobFolder]
+    ) -> bool:
         """Decide whether the work on an edited input's old files is kept, and warn if it is.
 
         It is kept with ``--keep-old-inputs``. A requeued job keeps it too, as does ``resume`` for an edited
-        model, unless that would mix old and new files and no training job's work is at stake.
+        model, unless a job still needs the old files and no training job's work is at stake.
         """
-        local_input = self._inputs[key]
-        recorded_digest = self._find_recorded(key)
-        keeps_model = self._options.is_resume and local_input.kind == "model" and not self._options.uses_new
-        if self._is_requeued or keeps_model:
+        options = self._options
+        given = self._inputs[key]
+        has_grown = digest == LARGE and bool(changes) and all(change.kind == "new" for change in changes)
+        is_kept_by_resume = (
+            options.is_resume and not options.uses_new and (given.kind == "model" or has_grown)
+        )
+        if options.keeps_old:
+            keeper = _KEEP_OPTION
+        elif self._is_requeued or is_kept_by_resume:
             keeper = "a requeued job" if self._is_requeued else "`resume`"
-            is_mixed = bool(_find_mixing_jobs(self._recipe, local_input.paths, self._url, recorded_digest))
             edited = _with_content(self._recipe, key, digest, self._first)
-            # Even mixed files are accepted if following the edit would restart a training job.
-            if not is_mixed or any(map(is_training, _list_replaced_work(self._recipe, edited, self._url))):
-                if is_mixed and key not in self._recipe.edits:  # the work matches neither content alone
-                    self._first[key] = _UNKNOWN
-                self._warn(
-                    f"inputs.{local_input.name} has changed, but {keeper} keeps the results from the "
-                    "old files"
-                )
-                return True
-        if self._options.keeps_old:
-            _refuse_mixed_work(self._recipe, local_input.name, local_input.paths, self._url, recorded_digest)
-            self._warn(
-                f"inputs.{local_input.name} has changed, but {_KEEP_OPTION} keeps the results from the "
-                "old files"
-            )
-        return self._options.keeps_old
+            restarts_training = any(map(is_training, _list_replaced_work(self._recipe, edited, self._url)))
+            if not restarts_training and self._find_mixing_jobs(key, changes, trusts_user=False):
+                return False
+        else:
+            return False
+        self._keep_files(key, changes, begun)
+        self._warn(f"inputs.{given.name} has changed, but {keeper} keeps the results from the old files")
+        return True
+
+    def _pin_exempt_inputs(self) -> None:
+        """Choose the listings of the inputs whose changes never count as edits."""
+        for given in self._exempt_inputs:
+            if any(map(parse_job_path, given.paths)):  # a training job may prune them before a job starts
+                self._pins[given.paths] = {path: [] for path in given.paths}
+                continue
+            listing = InputListing(self._url, given.paths)
+            begun = find_begun_readers(self._recipe, given.paths, self._url, with_last_jobs=False)
+            changes = [change for change in listing.find_changes(begun) if change.kind == "different"]
+            if self._options.is_resume:
+                self._repaired.update(change.url for change in select_repaired(changes, begun))
+            # A new installation has new modification times, so only the sizes count.
+            self._pins[given.paths] = {
+                path: [replace(file, version=str(file.num_bytes)) for file in files]
+                for path, files in listing.current.items()
+            }
 
     def _follow_code(self, modules: UserModules) -> None:
         """Update the recipe for edited code, and report each affected job."""
         edited, changes = follow_code(self._recipe, self._url, modules)
+        if changes and self._options.keeps_code:
+            raise InputChangedError(
+                "the code of a job has changed, but `resume` may run the code that the run has stored",
+                where=f"job {', '.join(changes)}",
+                fix=f"add --update-code, so that {_NEW_OPTION} restarts the job with the current code",
+            )
         stale = modules.find_stale(edited.jobs) if changes and self._options.is_in_process else []
         if stale:
             raise InputChangedError(
@@ -326,41 +468,33 @@ class _Comparison:
 
         If anything has been edited since, the flag refers to that newer edit, and nothing is undone.
         """
-        has_newer_input_edit = any(
-            digest and self._find_recorded(key) not in (None, digest) for key, digest in digests.items()
-        )
-        if has_newer_input_edit:
-            return
+        for key, digest in digests.items():
+            if digest and self._find_recorded(key) not in (None, digest):
+                return
+            changes = self._find_changes(key, digest, self._find_begun_readers(key)) if self._earlier else []
+            if any(change.kind != "suspected" for change in changes):
+                return
         earlier = self._earlier
         self._earlier = {}
         if self._modules:
             _, newer_code_edits = follow_code(self._recipe, self._url, self._modules)
             if newer_code_edits:
                 return
-        inputs = {key: local_input for key, local_input in self._inputs.items() if key in earlier}
+        inputs = {key: given for key, given in self._inputs.items() if key in earlier}
         jobs = [job.name for job in self._recipe.jobs if code_key(job.name) in earlier]
+        self._undone.update(inputs)
         for key in inputs:
             self._recipe = _with_content(self._recipe, key, earlier[key], self._first)
         for job in jobs:
             self._recipe = with_label(self._recipe, job, earlier[code_key(job)])
-        for local_input in inputs.values():
-            _refuse_missing_work(self._recipe, local_input.name, local_input.paths, self._url)
+        for given in inputs.values():
+            _refuse_missing_work(self._recipe, given.name, given.paths, self._url)
         if jobs and all(is_fresh(lay_out(self._recipe, self._url)[job].folder) for job in jobs):
             raise InputChangedError(
                 "the run has no results from the earlier code with these options",
                 where=f"job {', '.join(jobs)}",
                 fix=f"omit {_KEEP_OPTION}, or restore the earlier files",
             )
-
-    def _report_input(self, given: _LocalInput, *, is_large_again: bool) -> None:
-        if is_large_again:  # large contents all count as the same
-            self._warn(
-                f"inputs.{given.name} is again too large to track by content, so the run returns to its "
-                "first results, which may come from other files; to use the current files, pass a new "
-                "--run-dir"
-            )
-        else:
-            self._report_edit(f"inputs.{given.name}", ", ".join(given.paths))
 
     def _report_edit(self, subject: str, files: str) -> None:
         self._report(
@@ -372,6 +506,10 @@ class _Comparison:
     def _warn(self, text: str) -> None:
         self._warnings.append(text)
         self._report(f"warning: {text}")
+
+
+def _describe(changes: Sequence[InputChange]) -> str:
+    return describe_changes(list(map(str, changes)))
 
 
 def _name_slurm_start() -> str:
@@ -421,7 +559,8 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
     edited_keys = {key for key, _ in before.edits.items() ^ recipe.edits.items()}
     if not edited_keys or _is_requeued(run_url):
         return
-    inputs = [given for key, given in _find_local_inputs(recipe, run_url).items() if key in edited_keys]
+    compared_inputs, _ = find_inputs(recipe, run_url)
+    inputs = [given for key, given in compared_inputs.items() if key in edited_keys]
     edited_code = [
         f"the code of the job {job.name}" for job in recipe.jobs if code_key(job.name) in edited_keys
     ]
@@ -438,7 +577,7 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
         else:
             continue
         how_to_keep = f"add {_KEEP_OPTION}"
-        if any(_find_pending_readers(before, given.paths, run_url) for given in inputs):
+        if any(find_pending_readers(before, given.paths, run_url) for given in inputs):
             how_to_keep = "restore the earlier files"
         files = [f"inputs.{given.name} ({', '.join(given.paths):.200})" for given in inputs]
         raise InputChangedError(
@@ -460,7 +599,7 @@ def _reads_large_data(folder: JobFolder) -> bool:
     files = load_header(folder.at("plan.jsonl"))["files"]
     data_inputs = files.keys() - NAMED_INPUTS  # without models, tokenizers and adapters
     num_bytes = sum(int(row[2]) for name in data_inputs for row in files[name])
-    return num_bytes > MAX_SMALL_BYTES
+    return is_large(num_bytes)
 
 
 def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str]) -> Recipe:
@@ -471,119 +610,12 @@ def _with_content(recipe: Recipe, key: str, digest: str, first: Mapping[str, str
     return replace(recipe, edits=edits)
 
 
-def _find_local_inputs(recipe: Recipe, run_url: str) -> dict[str, _LocalInput]:
-    """Return the local inputs to check for edits, by key.
-
-    Shipped files and the checkpoints of a training job are left out.
-    """
-    job_inputs = [(key, source) for job in recipe.jobs for key, source in job.inputs.items()]
-    first_paths = read_first_paths(run_url)
-    found: dict[str, _LocalInput] = {}
-    for name in dict.fromkeys(source for _, source in job_inputs if source in recipe.inputs):
-        job_input_names = {
-            key for key, source in job_inputs if recipe.inputs.get(source) == recipe.inputs[name]
-        }
-        kind = _find_kind(job_input_names)
-        source = source_of(recipe, name)
-        paths = tuple(path for part in (source, *source.parts) for path in part.paths) if source else ()
-        # Checkpoints change without an edit: training adds new ones, and `gc` removes their optimizer state.
-        if job_input_names & {"checkpoints", RESUME_INPUT} or (
-            kind == "model" and any(map(parse_job_path, paths))
-        ):
-            continue
-        if paths and not any(needs_pin(path) or _is_shipped(path) for path in paths):
-            found.setdefault(content_key(replace_paths(paths, first_paths)), _LocalInput(name, paths, kind))
-    return found
-
-
-def _find_kind(keys: set[str]) -> _InputKind:
-    """Return the kind of an input, given the names under which jobs read it."""
-    if keys.intersection(MODEL_INPUTS):
-        return "model"
-    if "adapter" in keys:
-        return "adapter"
-    return "tokenizer" if keys.issubset(TOKENIZER_INPUTS) else "data"
-
-
-def _is_shipped(path: str) -> bool:
-    """Return whether a path names only shipped files, of this installation or of another."""
-    home, configs, _ = path.rpartition("/configs/")
-    if not configs or not (home == str(input_home()) or os.path.isdir(f"{home}/configs/recipes")):
-        return False
-    return all(file.url.removeprefix(f"{home}/configs/") in SHIPPED_FILES for file in list_input(path))
-
-
-def _digest_content(paths: Sequence[str], run_url: str) -> str:
-    """Return the digest of the names and bytes of an input's files.
-
-    Returns ``_LARGE`` for an input beyond the size limits, and "" if the files are gone or unreadable.
-    """
-    run_prefix = f"{run_url.rstrip('/')}/"
-    files = [file for path in paths for file in list_input(path) if not file.url.startswith(run_prefix)]
-    if len(files) > MAX_SMALL_FILES or sum(file.num_bytes for file in files) > MAX_SMALL_BYTES:
-        return _LARGE
-    # Missing files are not an error here. A job that still needs them reports that itself.
-    local = [storage.local_path(file.url) for file in files if not commit_of(file.version)]
-    # Jobs skip the unreadable files in a folder of documents, so edits of the readable ones must still count.
-    readable = [path for path in local if os.access(path, os.R_OK)]
-    if not files or not all(path.is_file() for path in local) or (local and not readable):
-        return ""
-    digest = hashlib.sha256()
-    first_paths = read_first_paths(run_url)
-    moves = [split_move(first_paths[path], path) for path in paths if path in first_paths]
-    checkouts = [file for file in files if commit_of(file.version)]
-    for checkout in checkouts:
-        digest.update(os.fsencode(f"{_path_before_move(checkout.url, moves)}\0{checkout.version}"))
-    for path in readable:
-        with path.open("rb") as file:
-            name = _path_before_move(str(path), moves)
-            digest.update(os.fsencode(name) + b"\0" + hashlib.file_digest(file, "sha256").digest())
-    return digest.hexdigest()
-
-
-def _path_before_move(path: str, moves: Sequence[tuple[str, str]]) -> str:
-    """Return the path that a file had before its folder was moved, since a move is not an edit."""
-    for old, new in moves:
-        if path.startswith(f"{new}/"):
-            return old + path.removeprefix(new)
-    return path
-
-
-def _match_readers(run_url: str, paths: tuple[str, ...]) -> Callable[[Mapping[str, Source]], bool]:
-    """Return a predicate for whether a job's sources include an input, at its current or first paths."""
-    first_paths = read_first_paths(run_url)
-    wanted = replace_paths(paths, first_paths)
-
-    def reads(sources: Mapping[str, Source]) -> bool:
-        parts = (part for source in sources.values() for part in (source, *source.parts))
-        return any(replace_paths(part.paths, first_paths) == wanted for part in parts)
-
-    return reads
-
-
-def _find_readers(run_url: str, paths: tuple[str, ...]) -> list[JobFolder]:
-    """Return the job folders that have work on an input, including those of earlier options."""
-    reads = _match_readers(run_url, paths)
-    readers = []
-    for folder in list_job_folders(run_url):
-        with skip_if_damaged(folder.url):
-            if reads(folder.sources) and not is_fresh(folder):
-                readers.append(folder)
-    return readers
-
-
-def _find_changes(readers: Sequence[JobFolder], urls: set[str]) -> set[str]:
-    """Return the kinds of changes that file names, sizes and times reveal, for a run without digests."""
-    changes = (change for folder in readers for change in find_input_changes(folder))
-    return {change.predicate for change in changes if change.url in urls}
-
-
 def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str) -> None:
     """Raise InputChangedError if ``--keep-old-inputs`` would return to jobs that have no work.
 
     Such jobs would read the current files and store the results as those of the old files.
     """
-    reads = _match_readers(run_url, paths)
+    reads = match_readers(run_url, paths)
     folders = [node.folder for node in lay_out(recipe, run_url).values()]
     if not any(is_job(folder.url) and reads(folder.sources) and not is_fresh(folder) for folder in folders):
         raise InputChangedError(
@@ -593,61 +625,20 @@ def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_
         )
 
 
-def _find_mixing_jobs(recipe: Recipe, paths: tuple[str, ...], run_url: str, before: str | None) -> list[str]:
-    """Return the jobs that would read an input's current files but store results under ``before``.
-
-    ``before`` is the digest of the old content. Without a real digest, mixing is allowed: such work is never
-    marked as verified, so every command warns about its changed files.
-    """
-    if before in (None, _LARGE, _UNKNOWN):
-        return []
-    return _find_pending_readers(recipe, paths, run_url)
-
-
-def _find_pending_readers(recipe: Recipe, paths: tuple[str, ...], run_url: str) -> list[str]:
-    """Return the jobs that still have to read an input, directly or through an in-place import."""
-    reads = _match_readers(run_url, paths)
-    nodes = lay_out(recipe, run_url)
-    readers = {name for name, node in nodes.items() if reads(node.sources)}
-    imports = {name for name in readers if is_import_in_place(nodes[name].job)}
-    readers.update(name for name, node in nodes.items() if imports.intersection(node.parents))
-    return sorted(readers & jobs_to_do(nodes))
-
-
-def _refuse_mixed_work(
-    recipe: Recipe, name: str, paths: tuple[str, ...], run_url: str, before: str | None
-) -> None:
-    """Raise InputChangedError if the old work is to be kept, but a job still has to read the input."""
-    if jobs := _find_mixing_jobs(recipe, paths, run_url, before):
-        raise InputChangedError(
-            f"inputs.{name} has changed, and jobs still need its earlier files",
-            where=", ".join(paths),
-            expected=f"for {_KEEP_OPTION}, complete results of every job that reads it",
-            got=f"jobs that are new, changed, unfinished or released: {', '.join(jobs)}",
-            fix=f"restore the earlier files; to use the current ones, pass {_NEW_OPTION} instead",
-        )
-
-
-def _refuse_lost_work(
-    recipe: Recipe, name: str, paths: tuple[str, ...], run_dir: str, before: str | None
-) -> None:
+def _refuse_lost_work(given: GivenInput, run_dir: str, before: str | None, how_to_keep: str) -> None:
     """Raise InputChangedError if following an edit would discard more than a little work.
 
     The work is little if each job that has read the input is unfinished, has no checkpoints, and reads only
-    this input, which is small.
+    this input, whose earlier content ``before`` was small.
     """
-    reads = _match_readers(run_dir, paths)
+    reads = match_readers(run_dir, given.paths)
     for job, folder in folders_of(run_dir).items():
         if not reads(folder.sources) or is_fresh(folder):
             continue
-        has_checkpoints = bool(storage.list_names(folder.at("progress")))
-        if has_manifest(folder.url) or has_checkpoints or len(folder.sources) > 1 or before == _LARGE:
-            how_to_keep = f"add {_KEEP_OPTION}"
-            if _find_mixing_jobs(recipe, paths, storage.absolute(run_dir), before):
-                how_to_keep = "restore them"
+        if has_manifest(folder.url) or has_checkpoints(folder) or len(folder.sources) > 1 or before == LARGE:
             raise InputChangedError(
-                f"inputs.{name} has changed since the job {job} read it",
-                where=", ".join(paths),
+                f"inputs.{given.name} has changed since the job {job} read it",
+                where=", ".join(given.paths),
                 expected="the files that the run has used so far",
                 fix=f"to rerun its jobs on the current files, add {_NEW_OPTION}; "
                 f"to keep the results from the earlier files, {how_to_keep}",

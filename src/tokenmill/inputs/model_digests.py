@@ -66,7 +66,15 @@ class ModelDigests:
         A custom job may read these files.
         """
         urls = [url for path in paths for url in self._list_urls(path)]
-        return [url for url in urls if url not in compared and not url.endswith(_NOTES)]
+        return [url for url in urls if url not in compared and not is_note(url)]
+
+    def hash_small_files(self, files: Sequence[storage.FileInfo]) -> dict[str, str]:
+        """Return the SHA-256 of a model's small files, and of the large ones that are hashed, by URL."""
+        checksums = {stamp.rsplit(" ", 3)[0]: checksum for stamp, checksum in self.stamps.items()}
+        for file in files:
+            if file.num_bytes < MIN_STAMPED_BYTES and os.access(file.url, os.R_OK):
+                checksums[file.url] = self._hash(file.url)
+        return checksums
 
     def _list_urls(self, path: str) -> list[str]:
         return [file.url for file in list_input(path) if not file.url.startswith(self._own)]
@@ -101,6 +109,11 @@ class ModelDigests:
         return self.stamps[stamp]
 
 
+def is_note(url: str) -> bool:
+    """Return whether a file in a model's folder only describes the model or its training."""
+    return url.endswith(_NOTES)
+
+
 def stamp_model(url: str) -> str:
     """Return a cheap digest that changes when the model in a folder or file is replaced.
 
@@ -130,7 +143,7 @@ def _select_files(urls: list[str], *, has_weights: bool) -> list[str]:
     if len(urls) == 1 and whole_name(urls[0]) != urls[0]:  # one part of a split GGUF file implies all parts
         return sorted(glob.glob(f"{glob.escape(whole_name(urls[0]).removesuffix('.gguf'))}-*-of-*.gguf"))
     model_files = [url for url in urls if url.endswith((*_WEIGHTS, *_CONFIGS, *_TOKENIZERS))]
-    model_files = [url for url in model_files if not url.endswith(_NOTES)]
+    model_files = [url for url in model_files if not is_note(url)]
     if len(urls) == 1 or not model_files:  # a custom job may read any format
         return urls
     main_files = [url for url in model_files if url.endswith(_WEIGHTS if has_weights else _TOKENIZERS)]

@@ -11,7 +11,7 @@ from dataclasses import replace
 from tokenmill.executors.control.preview import JobPreview
 from tokenmill.html import units
 from tokenmill.listing import crawl
-from tokenmill.listing.locations import list_input, needs_pin
+from tokenmill.listing.locations import is_local_input, list_input
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
 __all__ = ["MAX_CRAWL_TASKS", "describe_reading_times", "describe_task_limits", "with_task_limits"]
@@ -91,5 +91,5 @@ def _find_limits(recipe: Recipe) -> dict[str, int]:
 
 def _reads_server(job: Job, recipe: Recipe) -> bool:
     texts = (text for reference in job.inputs.values() for text in recipe.inputs.get(reference, ()))
-    remote = (text for text in texts if needs_pin(text) and text not in recipe.results)
+    remote = (text for text in texts if not is_local_input(text) and text not in recipe.results)
     return any(crawl.is_on_public_server(file.url) for text in remote for file in list_input(text))

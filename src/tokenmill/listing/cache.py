@@ -5,20 +5,28 @@ cache has its own small module because every command imports it.
 """
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 
 from tokenmill.storage.names import FileInfo
 
 __all__ = ["cached_listings", "forget_listings", "listings"]
 
-_listings: ContextVar[dict[str, list[FileInfo]] | None] = ContextVar("listings", default=None)
+
+@dataclass
+class _Cache:
+    listings: dict[str, list[FileInfo]] = field(default_factory=dict)
+    chosen_pins: dict[tuple[str, str], Sequence[FileInfo]] = field(default_factory=dict)
+
+
+_listings: ContextVar[_Cache | None] = ContextVar("listings", default=None)
 
 
 @contextlib.contextmanager
 def cached_listings() -> Iterator[None]:
     """Cache listings inside a ``with`` block, so that each input is listed only once."""
-    token = _listings.set({})
+    token = _listings.set(_Cache())
     try:
         yield
     finally:
@@ -38,5 +46,13 @@ def listings() -> dict[str, list[FileInfo]]:
 
     If caching is off, the result is a new, empty dict.
     """
-    cache = _listings.get()
-    return {} if cache is None else cache
+    return (_listings.get() or _Cache()).listings
+
+
+def chosen_pins() -> dict[tuple[str, str], Sequence[FileInfo]]:
+    """Return the listings that this command is going to pin, by the run's folder and the input's path.
+
+    Until the driver has stored them, they stand in for the run's pins, so that the checks and estimates
+    before a run see the files that it will read. The caller may add to the dict.
+    """
+    return (_listings.get() or _Cache()).chosen_pins

@@ -1,8 +1,8 @@
 """Lists the files behind a recipe input's paths, URLs and names, with their sizes and versions.
 
 ``list_input`` is the entry point for one path, given as ``text`` with its ``#`` options. ``files_of_paths``
-combines all paths of an input for a job's plan. A run *pins* a remote path by recording its listing in the
-run folder, so that the run keeps using the same files.
+combines all paths of an input for a job's plan. A run *pins* an input by recording its listing in the run
+folder, so that all its jobs use the same files.
 
 A *paths file* is a text file with one path or URL on each line (see ``crawl``). It has no sizes, and one
 request for each of 90,000 archives is more than their server allows. So if it lists many remote files, only a
@@ -11,33 +11,36 @@ sample is queried, and the others get the sample's mean size. Readers correct fo
 """
 
 import hashlib
+import itertools
 import logging
 import os
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.listing import crawl, samples
-from tokenmill.listing.cache import listings
+from tokenmill.listing.cache import chosen_pins, listings
 from tokenmill.listing.file_columns import find_columns
 from tokenmill.listing.input_files import InputFile, short_names
 from tokenmill.listing.options import ALL_SPLITS, InputOptions, split_options
 from tokenmill.listing.repositories import list_repositories
 from tokenmill.storage import FileInfo, paths
-from tokenmill.storage.versions import version_until
+from tokenmill.storage.versions import FileState, version_until
 
 __all__ = [
     "current_file",
     "files_of_paths",
     "list_input",
-    "needs_pin",
     "read_pin",
-    "write_pin",
+    "write_pins",
 ]
+
+Listing = Mapping[str, Sequence[FileInfo]]
+"""The files of each path of an input."""
 
 _MAX_EXACT_SIZES = 500  # remote files of a paths file up to which every size is queried
 _NUM_SAMPLED = 32  # files whose sizes are queried beyond that limit
@@ -93,8 +96,7 @@ def _check_utf8(files: Sequence[FileInfo]) -> None:
 def current_file(url: str) -> FileInfo | None:
     """Return the current size and version of one file, or None if it is missing."""
     if storage.is_local(url):
-        is_file = os.path.isfile(url)
-        return _with_version(FileInfo(url=url, num_bytes=os.path.getsize(url))) if is_file else None
+        return FileState.of_local(os.stat(url)).describe(url) if os.path.isfile(url) else None
     return next((_with_version(file) for file in storage.list_files(url) if file.url == url), None)
 
 
@@ -253,9 +255,10 @@ def files_of_paths(texts: Sequence[str], name: str, run_url: str = "") -> list[I
     Raises:
         InputError: a path matches no file, or two paths give different columns to one file.
     """
+    pinned = read_pins(run_url, texts)
     listed: dict[str, list[FileInfo]] = {}
     for text in texts:
-        listed[text] = read_pin(run_url, text) or list_input(text)
+        listed[text] = pinned.get(text) or list_input(text)
         if not listed[text]:
             raise InputError("no such input", where=f"input {name}", got=text, fix="check the path")
     by_url = {info.url: info for infos in listed.values() for info in infos}
@@ -275,29 +278,76 @@ def files_of_paths(texts: Sequence[str], name: str, run_url: str = "") -> list[I
     return sorted(files, key=lambda file: file.name)
 
 
-def needs_pin(text: str) -> bool:
-    """Return whether a run must record the listing of an input path, to keep using the same files.
+def is_local_input(text: str) -> bool:
+    """Return whether an input path names only local files. A paths file may list remote ones."""
+    return storage.is_local(text) and not crawl.is_paths_file(split_options(text)[0])
 
-    That is the case for a remote path, and for a paths file (a text file that lists the input's files).
-    """
-    return not storage.is_local(text) or crawl.is_paths_file(split_options(text)[0])
+
+def needs_pin(text: str) -> bool:
+    """Return the opposite of ``is_local_input``."""
+    return not is_local_input(text)
 
 
 def read_pin(run_url: str, text: str) -> list[FileInfo]:
-    """Return the files that a run has recorded for an input path, or an empty list if it has none."""
-    url = _pin_url(run_url, text)
-    if not (run_url and needs_pin(text) and storage.exists(url)):
-        return []
-    rows = storage.read_json(url)["files"]
-    return [FileInfo(url=file, num_bytes=size, version=version) for file, size, version in rows]
+    """Return the files that a run has pinned for a remote path or an input of one path, if any."""
+    return read_pins(run_url, [text]).get(text, [])
 
 
-def write_pin(run_url: str, text: str, files: Sequence[FileInfo]) -> None:
-    """Record the files of an input path in the run folder, so that the run keeps using them."""
-    rows = [[file.url, file.num_bytes, file.version] for file in files]
-    record = {"format": _FORMAT, "input": text, "files": rows}
-    storage.write_atomic(_pin_url(run_url, text), storage.dump_json(record))
+def read_pins(run_url: str, texts: Sequence[str]) -> dict[str, list[FileInfo]]:
+    """Return the files that a run has pinned for the paths of an input. Paths without a pin are left out."""
+    if not run_url:
+        return {}
+    run_url = storage.absolute(run_url)
+    chosen = chosen_pins()
+    pinned: dict[str, list[FileInfo]] = {}
+    for group in _group_paths(texts):
+        url = _pin_url(run_url, group)
+        if all((run_url, text) in chosen for text in group):
+            pinned |= {text: list(chosen[run_url, text]) for text in group}
+        elif storage.exists(url):
+            record = storage.read_json(url)
+            files = (
+                FileInfo(url=url, num_bytes=size, version=version) for url, size, version in record["files"]
+            )
+            counts = record.get("counts", [len(record["files"])])
+            pinned |= {
+                text: list(itertools.islice(files, count)) for text, count in zip(group, counts, strict=True)
+            }
+    return {text: files for text, files in pinned.items() if files}
 
 
-def _pin_url(run_url: str, text: str) -> str:
-    return storage.join(run_url, "inputs", f"{_hash_name(0, text).hex()[:16]}.json")
+def write_pins(run_url: str, texts: Sequence[str], listing: Listing, *, replaces: bool = True) -> None:
+    """Record the files of an input's paths in the run folder, so that the run keeps using them.
+
+    A path without files in ``listing`` loses its pin. If ``replaces`` is False, existing pins stay.
+    """
+    for group in _group_paths(texts):
+        url = _pin_url(run_url, group)
+        listed = [listing.get(text, ()) for text in group]
+        rows = [[file.url, file.num_bytes, file.version] for files in listed for file in files]
+        counts = [len(files) for files in listed]
+        content = storage.dump_json(
+            {"format": _FORMAT, "input": "\n".join(group), "files": rows, "counts": counts}
+        )
+        if not storage.exists(url):
+            if rows:
+                storage.publish_once(url, content)
+        elif replaces and not rows:
+            storage.remove(url)
+        elif replaces and storage.read_bytes(url) != content:
+            storage.write_atomic(url, content)
+
+
+def _group_paths(texts: Sequence[str]) -> list[list[str]]:
+    """Group an input's paths by their pin file.
+
+    The local paths share one file, since a shell expands a glob into thousands of them.
+    """
+    groups = [[text] for text in texts if not storage.is_local(text)]
+    local_paths = [text for text in dict.fromkeys(texts) if storage.is_local(text)]
+    return [*groups, local_paths] if local_paths else groups
+
+
+def _pin_url(run_url: str, texts: Sequence[str]) -> str:
+    digest = _hash_name(0, "\n".join(texts)).hex()
+    return storage.join(run_url, "inputs", f"{digest[:16]}.json")

@@ -23,6 +23,7 @@ from tokenmill.errors import InputError
 from tokenmill.listing.file_formats import COMPRESSIONS, FILE_FORMATS
 from tokenmill.native import optional
 from tokenmill.storage import FileInfo, paths
+from tokenmill.storage.versions import FileState
 
 __all__: list[str] = []
 
@@ -70,10 +71,7 @@ def list_repositories(location: str) -> list[FileInfo]:
     finder = _Finder()
     try:
         entries = _list_data_set(os.path.normpath(path)) or finder.search_all(_expand(path))
-        files = [
-            FileInfo(url=entry, num_bytes=_measure_bytes(entry), version=_find_version(entry))
-            for entry in entries or finder.strays
-        ]
+        files = [_describe_entry(entry) for entry in entries or finder.strays]
     except OSError as error:
         where = str(error.filename)
         raise InputError("a folder cannot be read", where=where, fix="check its permissions") from error
@@ -97,10 +95,8 @@ def commit_of(version: str) -> str:
 def _find_version(path: str) -> str:
     """Return the version of a checkout, which names its HEAD commit.
 
-    Returns "" for other entries, and for a damaged checkout, which the reader reports later.
+    Returns "" for a damaged checkout, which the reader reports later.
     """
-    if not is_checkout(path):
-        return ""
     git = optional("dulwich.repo", "reading git checkouts", "code")
     with contextlib.suppress(*list_git_errors()), git.Repo(path) as repository:
         return _COMMIT + str(repository.head().decode())
@@ -250,13 +246,18 @@ def _is_archive_or_rows(path: str, *, is_data_folder: bool) -> bool:
     return bool(ROWS.search(path)) and (is_data_folder or not path.endswith(_ALSO_IN_PROJECTS))
 
 
-def _measure_bytes(path: str) -> int:
-    """Return the size in bytes of a file, a source tree, or a checkout's objects including history."""
+def _describe_entry(path: str) -> FileInfo:
+    """Return the size and version of a file, a source tree, or a checkout's objects including history.
+
+    A source tree's version has the latest modification time of its files.
+    """
     if not os.path.isdir(path):
-        return os.path.getsize(path)
+        return FileState.of_local(os.stat(path)).describe(path)
     object_folders = (os.path.join(path, ".git", "objects"), os.path.join(path, "objects"))
     root = next(filter(os.path.isdir, object_folders), path) if is_checkout(path) else path
-    sizes = (
-        os.lstat(os.path.join(folder, name)).st_size for folder, _, names in os.walk(root) for name in names
-    )
-    return max(1, sum(sizes))
+    statuses = [os.lstat(os.path.join(folder, name)) for folder, _, names in os.walk(root) for name in names]
+    num_bytes = max(1, sum(status.st_size for status in statuses))
+    if is_checkout(path):
+        return FileInfo(url=path, num_bytes=num_bytes, version=_find_version(path))
+    modified_ns = max((status.st_mtime_ns for status in statuses), default=0)
+    return FileState(num_bytes=num_bytes, tag=str(modified_ns)).describe(path)

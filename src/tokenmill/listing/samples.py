@@ -75,7 +75,8 @@ def list_sample(location: str) -> list[storage.FileInfo]:
     if not files:  # a scratch file system purges old files and leaves their folders
         fix = "remove this folder, and run the same command again"
         raise StorageError(f"the files of {location} are gone from the cache", where=str(folder), fix=fix)
-    return files
+    # A sample's content never changes, so a file that was written into the cache again has the same version.
+    return [storage.FileInfo(url=file.url, num_bytes=file.num_bytes) for file in files]
 
 
 def fill_once(folder: Path, fill: Callable[[Path], None]) -> None:

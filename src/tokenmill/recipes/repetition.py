@@ -14,21 +14,23 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.inputs.finder import HOME, InputFinder, check_files
+from tokenmill.inputs.model_digests import is_note
 from tokenmill.listing.locations import list_input
 from tokenmill.recipes.building import recipe_of_run
 from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.hardware import read_run_hardware
 from tokenmill.run_folder.jobs.job import Recipe, Result
-from tokenmill.run_folder.jobs.plan import load_header
-from tokenmill.run_folder.jobs.ports import ports_of, role_of_entry
+from tokenmill.run_folder.jobs.plan import Plan, load_header
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, ports_of, role_of_entry
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX
 from tokenmill.run_folder.record.stored import read_record
+from tokenmill.storage.versions import checksum_of
 
 __all__: list[str] = []
 
@@ -42,6 +44,8 @@ def load_repetition(
     overrides: Sequence[yaml_values.Override],
     reuse: Collection[str],
     write_outside: Collection[str] = (),
+    *,
+    uses_new_inputs: bool = False,
 ) -> Recipe:
     """Return the recipe that repeats a run. The modules of the run's entries must be importable.
 
@@ -50,10 +54,11 @@ def load_repetition(
         overrides: new paths of the run's inputs.
         reuse: the jobs whose stored results are used instead of computing them again.
         write_outside: the jobs that are repeated although they write outside the run.
+        uses_new_inputs: whether an input may differ from the one that the run has read.
 
     Raises:
         ConfigError: an override names no input, a job is unknown, or no job is left to compute.
-        InputError: an input is missing, and no stored result can take its place.
+        InputError: an input has changed, or is missing and no stored result can take its place.
     """
     run = read_run(run_url)
     recipe = recipe_of_run(run["recipe"], locate_run_file(run_url))
@@ -84,7 +89,8 @@ def load_repetition(
         place = yaml_values.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
         _, config_type = yaml_values.load_entry(job.entry)
         check_files(yaml_values.build(config_type, job.config, place), place)
-    _warn_of_changed_inputs(recipe, folders)
+    if not uses_new_inputs:
+        _refuse_changed_inputs(recipe, folders)
     sweep = recorded_sweep(run)
     if sweep:
         sweep = replace(
@@ -286,10 +292,11 @@ def _with_stored_results(recipe: Recipe, reused: Mapping[str, JobFolder]) -> Rec
     return replace(recipe, inputs=inputs, results=results, jobs=tuple(jobs))
 
 
-def _warn_of_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder]) -> None:
-    """Warn if the file sizes of a local input differ from those that the run's plans have recorded.
+def _refuse_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder]) -> None:
+    """Raise InputChangedError if a local input differs from the one that the run's plans have recorded.
 
-    Modification times are not compared, since they change when files are copied.
+    Sizes and recorded checksums are compared. Names and modification times are not, since they change when
+    files are copied.
     """
     readers = {name: (job.name, key) for job in recipe.jobs for key, name in job.inputs.items()}
     for name, urls in recipe.inputs.items():
@@ -298,17 +305,27 @@ def _warn_of_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder]) ->
         source = source_of(recipe, name)
         if source is None or not all(map(storage.is_local, urls)) or not storage.exists(plan):
             continue
-        recorded_sizes = sorted(row[2] for row in load_header(plan)["files"].get(key, ()))
-        current_sizes = sorted(file.num_bytes for file in input_files(source, key))
-        if recorded_sizes and recorded_sizes != current_sizes:
-            _log.warning(
-                "inputs.%s has changed since the run read it: it had %d bytes in %d files, and now has "
-                "%d in %d",
-                name,
-                sum(recorded_sizes),
-                len(recorded_sizes),
-                sum(current_sizes),
-                len(current_sizes),
+        header = load_header(plan)
+        planned = Plan(header, ()).list_files(key) if header["files"].get(key) and source.paths else ()
+        files = input_files(source, key) if planned else []
+        if key in NAMED_INPUTS:  # notes and results come and go in a model's folder
+            names = {piece.name for piece in planned} & {file.name for file in files}
+            planned = tuple(piece for piece in planned if piece.name in names and not is_note(piece.url))
+            files = [file for file in files if file.name in names and not is_note(file.url)]
+        recorded_sizes = sorted(piece.num_bytes for piece in planned)
+        current_sizes = sorted(file.num_bytes for file in files)
+        checksums = sorted(checksum_of(piece.version) for piece in planned)
+        is_same = recorded_sizes == current_sizes
+        if is_same and all(checksums) and key not in NAMED_INPUTS:
+            is_same = checksums == sorted(storage.sha256_of(file.url) for file in files)
+        if not is_same:
+            raise InputChangedError(
+                f"inputs.{name} has changed since the run read it",
+                where=f"{', '.join(urls):.200}",
+                expected=f"the run's {len(planned):,} files with {sum(recorded_sizes):,} bytes",
+                got=f"{len(files):,} files with {sum(current_sizes):,} bytes, and other content",
+                fix=f"--set inputs.{name}=EARLIER_FILES; to repeat the jobs on the current files, add "
+                "--use-new-inputs",
             )
 
 

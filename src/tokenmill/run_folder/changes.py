@@ -1,33 +1,32 @@
 """Detect input files and user modules that changed after a job was planned.
 
-Editing a small local input, a model or code creates new jobs (see ``inputs.edits``). This module handles the
-remaining changes, such as those of large inputs. Work on such an input may have been expensive, so the work
-is kept and a warning lists the changes. A *fresh* job, which has no finished shard and no checkpoint, is
-planned again instead.
-
-The driver runs these checks when it starts or resumes a run. Input files are compared with the sizes and
-versions in the job's plan. The user's modules are compared with the digests stored in the job folder.
+Input files are compared with the versions in the job's plan, and the user's modules with the digests stored
+in the job folder. ``inputs.edits`` decides what a command does about a change. A *fresh* job, which has no
+finished shard and no checkpoint, is simply planned again.
 """
 
 import contextlib
-import itertools
 import logging
 import math
 import os
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.listing.locations import list_input, needs_pin, read_pin
+from tokenmill.listing.locations import list_input, read_pin
 from tokenmill.listing.repositories import commit_of
 from tokenmill.run_folder.files.paths import parse_job_path
-from tokenmill.run_folder.graph import Node, content_key
-from tokenmill.run_folder.jobs.plan import load_header
+from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.plan import Plan, load_header
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS
 from tokenmill.run_folder.jobs.sources import Source
-from tokenmill.run_folder.ledger import JobFolder, input_files
-from tokenmill.storage.versions import size_of
+from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage import FileInfo
+from tokenmill.storage.versions import checksum_of, has_tag, is_same_version, size_of
 
 __all__ = [
     "changed_inputs",
@@ -37,11 +36,9 @@ __all__ = [
     "record_modules",
     "renew_plan",
     "warn_of_changed_modules",
-    "warn_of_changes",
 ]
 
-REWRITTEN = "was written again"
-_GONE = "no longer exists"
+_REWRITTEN = "was written again"
 KEPT_WORK = {"is_of_kept_work": True}
 """The logging ``extra`` for warnings that a job's finished work does not match the current files."""
 _PLAN = "plan.jsonl"
@@ -61,6 +58,14 @@ class InputChange:
     url: str
     predicate: str
     """The change in words that follow the URL in a sentence, such as "is new"."""
+    kind: Literal["new", "gone", "different", "touched", "superseded", "suspected"]
+    """What is known about the change:
+
+    - different: the content is known to differ.
+    - touched: only the modification time or the ETag differs, and no checksum is known.
+    - superseded: the input now names other files, but this one is still readable, as at an old Hub commit.
+    - suspected: the plan has recorded too little to tell.
+    """
 
     def __str__(self) -> str:
         return f"{self.url} {self.predicate}"
@@ -74,90 +79,130 @@ def changed_inputs(folder: JobFolder) -> list[str]:
     return [str(change) for change in find_input_changes(folder)]
 
 
-def find_input_changes(
-    folder: JobFolder,
-    verified: Collection[str] = (),
-    uncompared: Collection[str] = (),
-    *,
-    with_missing: bool = False,
-) -> list[InputChange]:
-    """Return the changes to a job's input files since the job was planned.
+def find_input_changes(folder: JobFolder, *, with_missing: bool = False) -> list[InputChange]:
+    """Return the changes to a job's input files since the job was planned, without contacting a server.
 
-    Args:
-        folder: the job's folder. The result is empty if the job has no readable plan.
-        verified: the ``content_key`` of each input whose content is known to be unchanged. Changes to these
-            inputs are left out, except for the files in ``uncompared``.
-        uncompared: the URLs of the files in verified inputs that no content digest covers.
-        with_missing: whether to list deleted files too.
+    Deleted files are listed only if ``with_missing`` is set, and not if the whole input is gone.
     """
-    url = folder.at(_PLAN)
-    if not storage.exists(url):
+    changes = []
+    for paths in dict.fromkeys(paths for source in folder.sources.values() for paths in list_paths(source)):
+        planned = read_planned_files(folder, paths)
+        current = [
+            file
+            for path in paths
+            for file in (list_input(path) if storage.is_local(path) else read_pin(folder.run_url, path))
+        ]
+        if planned and current:
+            changes += compare_files(planned, current, folder)
+    return [change for change in changes if with_missing or change.kind not in ("gone", "superseded")]
+
+
+def list_paths(source: Source) -> list[tuple[str, ...]]:
+    """Return the paths of the recipe input in a source, as a list of one item. A job's output has none."""
+    return [part.paths for part in (source, *source.parts) if part.paths]
+
+
+def read_planned_files(folder: JobFolder, paths: Sequence[str]) -> list[FileInfo]:
+    """Return the files that a job has planned for the input with these paths, if it has a readable plan."""
+    for name, source in folder.sources.items():
+        if tuple(paths) in list_paths(source):
+            # A result of another run can share the input. Its files have no versions.
+            return [
+                file
+                for file in _read_planned(folder, name)
+                if not source.parts or not _is_result(file, source)
+            ]
+    return []
+
+
+def _is_result(file: FileInfo, source: Source) -> bool:
+    is_given = any(file.url.startswith(path) for paths in list_paths(source) for path in paths)
+    return bool(parse_job_path(file.url)) and not is_given
+
+
+def _read_planned(folder: JobFolder, name: str) -> list[FileInfo]:
+    """Return the planned files of a job's input. A file without a version gets its size as one."""
+    if not folder.has_plan():
         return []
     try:
-        header = load_header(url)
+        header = load_header(folder.at(_PLAN))
     except StorageError:  # `verify` reports it
         return []
+    pieces = Plan(header, ()).list_files(name) if name in header["files"] else ()
+    return [
+        FileInfo(url=piece.url, num_bytes=piece.num_bytes, version=piece.version or str(piece.num_bytes))
+        for piece in pieces
+    ]
+
+
+def strip_commit(url: str) -> str:
+    """Remove the commit from the URL of a file on the Hub."""
+    return _COMMIT.sub(r"\1", url)
+
+
+def compare_files(
+    planned: Sequence[FileInfo], current: Sequence[FileInfo], folder: JobFolder
+) -> list[InputChange]:
+    """Return how the current files differ from those that the job in ``folder`` has planned."""
+    unmatched = {strip_commit(file.url): file for file in planned}
+    planned_at = storage.written_at(folder.at(_PLAN)) or math.inf
     changes = []
-    for name, source in folder.sources.items():
-        is_verified = content_key(source.paths) in verified
-        if is_verified and not uncompared:
-            continue
-        rows = itertools.zip_longest(header["files"].get(name, ()), header.get("versions", {}).get(name, ()))
-        # A row has the file's URL at index 0 and its size at index 2. Without a version, the size is used.
-        planned_versions = {row[0]: version or str(row[2]) for row, version in rows}
-        found = _changed(source, planned_versions, folder)
-        if with_missing:
-            found += _find_missing(source, planned_versions)
-        changes += [change for change in found if not is_verified or change.url in uncompared]
+    for key, file in {strip_commit(file.url): file for file in current}.items():
+        old_file = unmatched.pop(key, None)
+        if old_file is None:
+            changes.append(InputChange(file.url, "is new", "new"))
+        elif change := _compare_file(old_file, file, planned_at):
+            changes.append(change)
+    for file in unmatched.values():
+        # A file that is no longer listed may still exist, as when a new file takes its place in `#first=N`.
+        is_readable = storage.is_hub(file.url) or (storage.is_local(file.url) and not _is_deleted(file.url))
+        if is_readable:
+            changes.append(InputChange(file.url, "is no longer part of the input", "superseded"))
+        elif "/progress/" not in file.url or not parse_job_path(file.url):  # training prunes its checkpoints
+            changes.append(InputChange(file.url, "no longer exists", "gone"))
     return changes
 
 
-def _changed(source: Source, planned: dict[str, str], folder: JobFolder) -> list[InputChange]:
-    """Return the new and modified files of one input.
+def _compare_file(planned: FileInfo, current: FileInfo, planned_at: float) -> InputChange | None:
+    """Return how a file differs from its planned version, or None if it does not."""
+    url = planned.url
+    if url not in (current.url, strip_commit(current.url)):
+        return InputChange(url, "is no longer at the newest commit", "superseded")
+    if is_same_version(planned.version, current.version):
+        # Earlier releases have planned a local file by its size alone.
+        lacks_tag = has_tag(current.version) and not has_tag(planned.version)
+        is_newer = lacks_tag and (storage.written_at(url) or 0) > planned_at
+        return InputChange(url, _REWRITTEN, "suspected") if is_newer else None
+    if commit_of(planned.version):  # the reader takes the files of that commit from the checkout's history
+        return InputChange(url, "is at a different commit", "superseded")
+    if size_of(planned.version) != size_of(current.version):
+        return InputChange(
+            url, f"had {planned.num_bytes:,} bytes, now has {current.num_bytes:,}", "different"
+        )
+    old_checksum = checksum_of(planned.version) if os.access(url, os.R_OK) else ""
+    if old_checksum and old_checksum == (checksum_of(current.version) or storage.sha256_of(url)):
+        return None
+    return InputChange(url, _REWRITTEN, "different" if old_checksum else "touched")
 
-    ``planned`` maps each planned URL to its version. The output of another job in the run is not checked,
-    since only a repair changes it.
+
+def is_unchanged(file: FileInfo, recorded_version: str) -> bool:
+    """Return whether a listed file is known to be at a version that a plan has recorded."""
+    recorded = FileInfo(url=file.url, num_bytes=size_of(recorded_version) or 0, version=recorded_version)
+    return _compare_file(recorded, file, math.inf) is None
+
+
+def check_input_versions(task: Task) -> None:
+    """Raise ``InputChangedError`` if a local data file of a task's shard differs from its planned version.
+
+    This protects the entries that open their files themselves. A model is checked by the job that loads it,
+    since most files in its folder do not matter.
     """
-    if source.folder:
-        return []
-    if source.parts:
-        return _find_new_result_files(source, planned, folder.run_url)
-    changes = []
-    planned_at = storage.written_at(folder.at(_PLAN))
-    for info in (info for path in source.paths for info in _list_files(path, folder.run_url)):
-        planned_version = planned.get(info.url) or planned.get(_COMMIT.sub(r"\1", info.url))
-        planned_size = size_of(planned_version or "")
-        written_at = storage.written_at(info.url)
-        if planned_version is None:
-            changes.append(InputChange(info.url, "is new"))
-        elif commit_of(planned_version):  # a git checkout is compared by its commit, not by size or time
-            if planned_version != info.version:
-                changes.append(InputChange(info.url, "is at a different commit"))
-        elif planned_size is not None and size_of(info.version) not in (planned_size, None):
-            changes.append(InputChange(info.url, f"had {planned_size:,} bytes, now has {info.num_bytes:,}"))
-        else:
-            # The tag of a version is the part after its space.
-            has_other_tag = " " in planned_version and planned_version != info.version
-            is_newer_than_plan = (written_at or 0) > (planned_at or math.inf)
-            if has_other_tag or is_newer_than_plan:
-                changes.append(InputChange(info.url, REWRITTEN))
-    return changes
-
-
-def _find_missing(source: Source, planned: Collection[str]) -> list[InputChange]:
-    """Return the planned files of an input that were deleted, unless all of them were.
-
-    Users delete a whole input to free disk space, which needs no warning. They delete single files because
-    they do not want that text in their results.
-    """
-    if source.folder or any(map(needs_pin, source.paths)):  # the module ``pins`` checks files on servers
-        return []
-    # Files in a job folder are left out, since a training run deletes its own old checkpoints.
-    urls = [url for url in planned if storage.is_local(url) and not parse_job_path(url)]
-    missing = [url for url in urls if _is_deleted(url)]
-    if len(missing) == len(urls):
-        return []
-    return [InputChange(url, _GONE) for url in missing]
+    for name, pieces in task.shard.inputs.items():
+        if name not in NAMED_INPUTS:
+            for url, version in {
+                piece.url: piece.version for piece in pieces if has_tag(piece.version)
+            }.items():
+                storage.check_version(url, version)
 
 
 def _is_deleted(path: str) -> bool:
@@ -167,51 +212,6 @@ def _is_deleted(path: str) -> bool:
     except OSError as error:
         return isinstance(error, FileNotFoundError | NotADirectoryError)
     return False
-
-
-def _list_files(path: str, run_url: str) -> list[storage.FileInfo]:
-    """List the files of an input path without contacting a server.
-
-    For a path on a server, this returns the listing that the run has stored. The module ``pins`` compares
-    that listing with the server.
-    """
-    return read_pin(run_url, path) if needs_pin(path) else list_input(path)
-
-
-def _find_new_result_files(source: Source, planned: dict[str, str], run_url: str) -> list[InputChange]:
-    """Return the new files of an input that includes results of other runs.
-
-    The files of such results never change, but they may be replaced by different files.
-    """
-    try:
-        files = input_files(source, "", run_url)
-    except InputError:  # the job reports the error itself if it still needs the files
-        return []
-    return [InputChange(file.url, "is new") for file in files if file.url not in planned]
-
-
-def warn_of_changes(
-    folder: JobFolder, verified: Collection[str] = (), uncompared: Collection[str] = ()
-) -> None:
-    """Warn if a job's finished work is based on inputs that have changed."""
-    if warning := describe_kept_work(folder, verified, uncompared):
-        _log.warning("%s", warning, extra=KEPT_WORK)
-
-
-def describe_kept_work(folder: JobFolder, verified: Collection[str], uncompared: Collection[str]) -> str:
-    """Return the warning that a job keeps finished work although its inputs have changed.
-
-    Returns an empty string if the job has no finished work, or if no input has changed.
-    """
-    if is_fresh(folder):
-        return ""
-    changes = find_input_changes(folder, verified, uncompared, with_missing=True)
-    if not changes:
-        return ""
-    return (
-        f"job {folder.job.name}: inputs have changed since it was planned, and finished work is kept as it "
-        f"is: {describe_changes(list(map(str, changes)))}. For the new inputs choose another --run-dir"
-    )
 
 
 @contextlib.contextmanager
@@ -339,8 +339,21 @@ def describe_changes(changes: Sequence[str]) -> str:
 
 
 def is_outdated(folder: JobFolder) -> bool:
-    """Return whether a job's inputs changed after planning, and the job has no finished work yet."""
-    return folder.num_shards() is not None and is_fresh(folder) and bool(changed_inputs(folder))
+    """Return whether a job has no finished work yet, and its plan has other files than the run has pinned."""
+    if folder.num_shards() is None or not is_fresh(folder):
+        return False
+    for name, source in folder.sources.items():
+        if source.folder:  # only a repair changes the output of another job in the run
+            continue
+        with contextlib.suppress(InputError):  # the job reports a missing input itself
+            pinned = [
+                FileInfo(url=file.url, num_bytes=file.num_bytes, version=file.version or str(file.num_bytes))
+                for file in folder.list_input(name)
+            ]
+            planned = _read_planned(folder, name)
+            if planned and compare_files(planned, pinned, folder):
+                return True
+    return False
 
 
 def renew_plan(folder: JobFolder) -> None:
@@ -354,4 +367,9 @@ def renew_plan(folder: JobFolder) -> None:
 
 def is_fresh(folder: JobFolder) -> bool:
     """Return whether a job has neither finished shards nor checkpoints."""
-    return not folder.done() and not storage.list_names(folder.at("progress"))
+    return not folder.done() and not has_checkpoints(folder)
+
+
+def has_checkpoints(folder: JobFolder) -> bool:
+    """Return whether a job has saved progress, such as the checkpoints of a training job."""
+    return bool(storage.list_names(folder.at("progress")))

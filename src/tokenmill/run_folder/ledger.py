@@ -40,7 +40,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
 from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths
+from tokenmill.listing.locations import files_of_paths, list_input, read_pins, write_pins
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, is_reference, number_of
@@ -65,8 +65,10 @@ from tokenmill.run_folder.jobs.sources import (
     files_of_port,
     name_by_step,
     recorded_source,
+    without_needless_tag,
 )
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
+from tokenmill.run_folder.positions import check_same_files
 from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
 from tokenmill.storage.names import MANIFEST_JSON
@@ -182,7 +184,10 @@ class JobFolder(JobRecords):
 
     def publish_plan(self) -> None:
         """Create the plan from the current inputs and publish it, unless a plan already exists."""
+        self._pin_missing_listings()
         files = {name: self.list_input(name) for name in self.sources}
+        for name, listed in files.items():
+            check_same_files(self, name, listed)
         shards = make_plan(self.job, files)
         digest = digest_of(files)
         header = {"format": FORMAT, "identity": self.record["identity"], "inputs": digest}
@@ -191,6 +196,15 @@ class JobFolder(JobRecords):
         input_urls = {file.url for listed in files.values() for file in listed}
         self._withdraw_stale_work(digest, input_urls)
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
+
+    def _pin_missing_listings(self) -> None:
+        """Pin the inputs that the driver could not list, since an earlier job had yet to write them."""
+        for source in self.sources.values():
+            for paths in (part.paths for part in (source, *source.parts)):
+                pinned = read_pins(self.run_url, paths)
+                if self.run_url and pinned.keys() != set(paths):
+                    listing = {path: pinned.get(path) or list_input(path) for path in paths}
+                    write_pins(self.run_url, paths, listing, replaces=False)
 
     def list_input(self, name: str) -> list[InputFile]:
         """List the files of an input. Each has a URL, and a logical name that decides their order."""
@@ -503,7 +517,8 @@ def input_files(source: Source, name: str, run_url: str = "") -> list[InputFile]
         return _parent_files(source)
     if source.parts:
         return files_of_parts(source.parts, lambda part: input_files(part, name, run_url))
-    return name_by_step(source.paths, files_of_paths(source.paths, name, run_url))
+    files = [without_needless_tag(file, run_url) for file in files_of_paths(source.paths, name, run_url)]
+    return name_by_step(source.paths, files)
 
 
 def _parent_files(source: Source) -> list[InputFile]:

@@ -34,6 +34,7 @@ import io
 import itertools
 import json
 import os
+import stat
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -46,7 +47,7 @@ from tokenmill.errors import FormatError, MissingExtraError, StorageError
 from tokenmill.storage import confinement, local, lookup, paths, sharing
 from tokenmill.storage.names import FileInfo, FileRange, Upload
 from tokenmill.storage.ranges import OpenedFile, RangeReader, input_errors
-from tokenmill.storage.versions import FileState
+from tokenmill.storage.versions import FileState, checksum_of, tag_of
 
 if TYPE_CHECKING:
     from tokenmill.storage.hub import HubStore
@@ -417,8 +418,7 @@ def open_input(url: str, *, span: tuple[int, int | None] | None = None, version:
     with input_errors(url):
         path = cached_copy(url) or url
         if is_local(path):
-            if version:
-                FileState(num_bytes=lookup.retried(os.stat, _path_of(path)).st_size).check(url, version)
+            check_version(path, version)
             return lookup.retried(lookup.open_file, _path_of(path))
         confinement.check_url(url)
         if store := _s3(url):
@@ -434,6 +434,23 @@ def open_input(url: str, *, span: tuple[int, int | None] | None = None, version:
     if span is not None:
         expect(file, *span)
     return file
+
+
+def check_version(url: str, version: str) -> None:
+    """Raise ``InputChangedError`` if a local file differs from its recorded version.
+
+    This costs one ``stat``, unless a file with a known checksum was touched. A missing file is left to the
+    code that opens it, and a remote file is checked with every response.
+    """
+    if not version or not is_local(url):
+        return
+    with input_errors(url), contextlib.suppress(FileNotFoundError):
+        status = lookup.retried(os.stat, _path_of(url))
+        state = FileState.of_local(status)
+        if not stat.S_ISREG(status.st_mode) or state.matches(version):
+            return
+        if not checksum_of(version) or checksum_of(version) != sha256_of(url):
+            state.check(url, version)
 
 
 def expect(file: BinaryIO, start: int, end: int | None) -> None:
@@ -466,7 +483,8 @@ def _list_matches(url: str, root: str) -> list[FileInfo]:
         exists(url)
         # The partial file of a live writer may be gone before its size is read.
         names = (name for name in paths.files_at(_path_of(url)) if not paths.is_hidden(name, root))
-        return [FileInfo(url=name, num_bytes=os.stat(name).st_size) for name in names]
+        states = {name: FileState.of_local(os.stat(name)) for name in names}
+        return [state.describe(name) for name, state in states.items()]
     if store := _s3(url) or _web_or_hub_store(url):
         return store.find(url)
     filesystem, path = _filesystem(url)
@@ -476,7 +494,9 @@ def _list_matches(url: str, root: str) -> list[FileInfo]:
     for name in roots:
         infos |= filesystem.find(name, detail=True)
     return [
-        FileInfo(url=filesystem.unstrip_protocol(name), num_bytes=int(info["size"]))
+        FileState(num_bytes=int(info["size"]), tag=tag_of(str(info.get("etag") or ""))).describe(
+            filesystem.unstrip_protocol(name)
+        )
         for name, info in infos.items()
         if info["type"] == "file"
     ]
@@ -528,7 +548,7 @@ def _storage_errors(url: str, action: str) -> Iterator[None]:
 
 
 def share_with_group(url: str) -> None:
-    """Keep new files below a local folder open to the folder's group, if that group may write to it.
+    """Create a local run folder, whose records are private unless the folder is open to its group.
 
     Raises:
         StorageError: the folder cannot be made or written to.
@@ -567,23 +587,14 @@ def write_atomic(url: str, data: bytes, *, durable: bool = True) -> None:
 
 def copy_atomic(source: str, url: str) -> str:
     """Atomically replace ``url`` with a copy of ``source``, block by block, and return its SHA-256."""
-    digest = hashlib.sha256()
-
-    def read_blocks() -> Iterator[bytes]:
-        with open_input(source, span=(0, None)) as file, input_errors(source):
-            while block := file.read(1 << 20):
-                digest.update(block)
-                yield block
-
-    if is_local(url):
-        with _storage_errors(url, "write a file"):
-            target = _path_of(url)
-            os.replace(local.write_partial(target, read_blocks(), durable=True), target)
-            local.sync_folder(target)
-    else:
-        with OutputFile(url, replaces=True) as output:
-            output.writelines(read_blocks())
-    return digest.hexdigest()
+    with (
+        open_input(source, span=(0, None)) as file,
+        OutputFile(url, replaces=True) as output,
+        input_errors(source),
+    ):
+        while block := file.read(1 << 20):
+            output.write(block)
+    return output.sha256
 
 
 def publish_once(url: str, data: bytes, *, durable: bool = True, sync_name: bool = True) -> bool:
@@ -709,13 +720,14 @@ class OutputFile(io.RawIOBase):
     """A new file under a private name, which is hashed while it is written.
 
     Use it as a context manager: an exception in the block removes the file. ``url`` must not be in use,
-    unless ``replaces`` is set and it names an object in a store. That object then stays until the new one is
-    complete.
+    unless ``replaces`` is set. The name may then be public: it shows the old file, or none, until the new one
+    is complete.
     """
 
     def __init__(self, url: str, *, replaces: bool = False) -> None:
         self.url = url
         self._replaces = replaces
+        self._partial = local.name_partial(_path_of(url)) if replaces and is_local(url) else ""
         self.num_bytes = 0
         self._digest = hashlib.sha256()
         self._is_cached = True
@@ -723,7 +735,8 @@ class OutputFile(io.RawIOBase):
             on_failure.callback(super().close)  # else the garbage collector would close a missing file
             if is_local(url):
                 path = _path_of(url)
-                self._file: BinaryIO = os.fdopen(local.create(path, sharing.choose_mode(path)), "wb")
+                descriptor = local.create(self._partial or path, sharing.choose_mode(path))
+                self._file: BinaryIO = os.fdopen(descriptor, "wb")
             elif store := _s3(url):
                 self._file = cast("BinaryIO", store.create(url))
             else:
@@ -799,11 +812,17 @@ class OutputFile(io.RawIOBase):
         if self.closed:
             return
         super().close()
-        with _storage_errors(self.url, "close a file"):
+        with _storage_errors(self.url, "close a file"), contextlib.ExitStack() as on_failure:
+            if self._partial:
+                on_failure.callback(self.discard)
             if is_local(self.url) and not self._file.closed:
                 self._file.flush()
                 os.fsync(self._file.fileno())
             self._file.close()
+            if self._partial:
+                os.replace(self._partial, _path_of(self.url))
+                local.sync_folder(self._partial)
+            on_failure.pop_all()
 
     def discard(self) -> None:
         """Close and remove the file."""
@@ -820,7 +839,7 @@ class OutputFile(io.RawIOBase):
                 if self._replaces:  # the object that was to be replaced must stay
                     return
         with contextlib.suppress(OSError):
-            remove(self.url)
+            remove(self._partial or self.url)
 
     def __exit__(
         self,

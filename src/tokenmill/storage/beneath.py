@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 
 from tokenmill.base import system
 from tokenmill.errors import StorageError
+from tokenmill.storage.sharing import choose_mode
 
 __all__: list[str] = []
 
@@ -95,4 +96,4 @@ def open_unless_link(path: str, flags: int) -> int:
 
     It is meant for files such as logs, which are written in place rather than replaced.
     """
-    return os.open(path, flags | os.O_NOFOLLOW, 0o666)
+    return os.open(path, flags | os.O_NOFOLLOW, choose_mode(os.fspath(path)))

@@ -7,7 +7,6 @@ target, or hard-linked to create the target only once.
 import contextlib
 import errno
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 from tokenmill.errors import StorageError
@@ -60,20 +59,23 @@ def _write_all(descriptor: int, data: bytes) -> None:
         unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
-def write_partial(path: str, data: bytes | Iterator[bytes], durable: bool) -> str:
+def name_partial(path: str) -> str:
+    """Return a new hidden name next to ``path``, under which a file is written until it is complete."""
+    name_start = path.rfind("/") + 1
+    return f"{path[:name_start]}.{path[name_start : name_start + 100]}.{os.urandom(6).hex()}.partial"
+
+
+def write_partial(path: str, data: bytes, durable: bool) -> str:
     """Write data to a hidden temporary file next to ``path``, and return that file's path.
 
     With ``durable``, the file is fsynced.
     """
     # Use strings and descriptors rather than Path and open: these lines are a third of a small shard's cost.
-    name_start = path.rfind("/") + 1
-    partial = f"{path[:name_start]}.{path[name_start : name_start + 100]}.{os.urandom(6).hex()}.partial"
+    partial = name_partial(path)
     try:
         descriptor = create(partial, sharing.choose_mode(path))
         try:
-            blocks = data if isinstance(data, Iterator) else (data,)
-            for block in blocks:
-                _write_all(descriptor, block)
+            _write_all(descriptor, data)
             if durable:
                 os.fsync(descriptor)
         finally:

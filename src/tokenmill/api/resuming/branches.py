@@ -57,6 +57,7 @@ def branch_trainings(
     jobs: Sequence[str],
     given: Sequence[str],
     is_dry_run: bool,
+    may_restart: bool = False,
 ) -> Recipe:
     """Return the recipe with a checkpoint to continue for each changed training job, and print the changes.
 
@@ -68,9 +69,10 @@ def branch_trainings(
         jobs: the training jobs that ``from_step`` may refer to. If empty, it may refer to any.
         given: the training jobs that this command gives a checkpoint, with ``--resume-from-checkpoint``.
         is_dry_run: ask no question, and do not protect any checkpoint from deletion.
+        may_restart: a job that cannot continue starts over without a question.
 
     Raises:
-        ConfigError: the job cannot continue from that step, or the user declines to start it over.
+        ConfigError: the job cannot continue from that step, or the user has not agreed to start it over.
     """
     folders = folders_of(run_url)
     trainings = list_continuable(recipe, run_url)
@@ -82,7 +84,7 @@ def branch_trainings(
         elif name in given:
             brancher.report_own_checkpoint()
         else:
-            recipe = brancher.go_on()
+            recipe = brancher.go_on(may_restart=may_restart)
     return recipe
 
 
@@ -131,7 +133,9 @@ def _went_back_before_requeue(current: JobFolder, step: int) -> bool:
     return any(_has_branched_at(folder, step) for folder in folders)
 
 
-def extend_resumed(recipe: Recipe, run_url: str, *, resized: Sequence[str], is_dry_run: bool) -> Recipe:
+def extend_resumed(
+    recipe: Recipe, run_url: str, *, resized: Sequence[str], is_dry_run: bool, may_restart: bool = False
+) -> Recipe:
     """For ``run``, let a previously resumed training job continue when it gets more steps or other ranks.
 
     Returns the updated recipe. A pretraining job can find its earlier checkpoints by itself, but only while
@@ -149,7 +153,7 @@ def extend_resumed(recipe: Recipe, run_url: str, *, resized: Sequence[str], is_d
         if node is None or not node.job.kind.is_training or not is_job(current.url):
             continue
         if name in resized or _is_same_training(node, current):
-            recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on()
+            recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on(may_restart=may_restart)
             nodes = lay_out(recipe, run_url)
     return recipe
 
@@ -278,7 +282,7 @@ class _Brancher:
             return f"tokenmill resume {self._run} {shlex.join([*option, *changes])}"
         return f"start another run with the same command, a new --run-dir and {shlex.join(option)}"
 
-    def go_on(self) -> Recipe:
+    def go_on(self, *, may_restart: bool = False) -> Recipe:
         """Return the recipe with the changed job continuing from its newest checkpoint, if it can."""
         node = self._node
         if node.folder.url == self._current.url or not is_job(self._current.url):
@@ -292,7 +296,7 @@ class _Brancher:
             self._warn_of_repeated_steps(saved)
             return self._branch(saved, is_going_back=False)
         if obstacle:
-            self._confirm_new_start(obstacle)
+            self._confirm_new_start(obstacle, may_restart=may_restart)
         return self._recipe
 
     def _warn_of_repeated_steps(self, saved: SavedStep) -> None:
@@ -407,13 +411,23 @@ class _Brancher:
         if any(key.rpartition(".")[2] in ("seq_len", "packing", "shuffle_len") for key in changes):
             _print("  The text is now cut into different sequences, so some of it may be read again.")
 
-    def _confirm_new_start(self, obstacle: str) -> None:
-        """Ask the user whether the job may start over, or only warn if there is no terminal."""
+    def _confirm_new_start(self, obstacle: str, *, may_restart: bool) -> None:
+        """Raise ConfigError unless a flag or the user at a terminal allows the job to start over."""
         text = f"job {self._name} cannot continue: {obstacle}"
         start = "the checkpoint that it was given" if RESUME_INPUT in self._node.job.inputs else "step 1"
-        if self._is_dry_run or not is_at_terminal():
-            _print(f"warning: {text}. It starts again from {start}, and the earlier checkpoints stay")
+        if may_restart:
+            _print(f"{text}. It starts again from {start}, and the earlier checkpoints stay")
             return
+        if self._is_dry_run:
+            _print(f"warning: {text}. With --use-new-inputs it starts again from {start}")
+            return
+        if not is_at_terminal():
+            raise ConfigError(
+                text,
+                where=self._current.run_url,
+                fix=f"to start again from {start}, add --use-new-inputs; "
+                f"to continue the job as it was: tokenmill resume {self._run}",
+            )
         print(f"{text}.\nStart again from {start}? Earlier checkpoints stay. [y/N] ", end="", file=sys.stderr)
         sys.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):

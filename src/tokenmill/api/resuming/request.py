@@ -33,6 +33,7 @@ def continue_trainings(
     is_recorded: bool,
     is_filled: bool,
     is_dry_run: bool,
+    may_restart: bool,
 ) -> Recipe:
     """Return the recipe in which each changed training job names the checkpoint that it continues.
 
@@ -43,6 +44,7 @@ def continue_trainings(
         is_recorded: the recipe was read back from the run folder, so no option has changed.
         is_filled: ``run --fill-allocation`` has chosen the numbers of ranks.
         is_dry_run: do not ask the user for confirmation.
+        may_restart: the user has agreed that a job which cannot continue starts over.
     """
     run_url = storage.absolute(run_dir)
     if request is None or request.from_step is None:
@@ -53,7 +55,9 @@ def continue_trainings(
 
     if request is None:
         resized = filling.choose_trainings_to_continue(recipe, run_url) if is_filled else []
-        return branches.extend_resumed(recipe, run_url, resized=resized, is_dry_run=is_dry_run)
+        return branches.extend_resumed(
+            recipe, run_url, resized=resized, is_dry_run=is_dry_run, may_restart=may_restart
+        )
     return branches.branch_trainings(
         recipe,
         run_url,
@@ -61,4 +65,5 @@ def continue_trainings(
         jobs=request.jobs,
         given=request.given,
         is_dry_run=is_dry_run,
+        may_restart=may_restart,
     )

@@ -406,7 +406,7 @@ class Result:
 
 @dataclass(frozen=True, kw_only=True)
 class InputContents:
-    """The content digests of a run's local models and small inputs, used to detect edits.
+    """The result of comparing a run's inputs with what the run has recorded about them.
 
     Inputs are identified by their ``graph.content_key``.
     """
@@ -415,10 +415,13 @@ class InputContents:
     """The digest of the content that each input had when the run first read it."""
     earlier: Mapping[str, str]
     """The digest that an input had before its last edit, to which ``--keep-old-inputs`` returns."""
-    verified: tuple[str, ...]
-    """The inputs whose current content is known to be the content that the recipe's jobs use."""
-    uncompared: frozenset[str] = frozenset()
-    """The files of verified inputs that no digest covers. Only their sizes and times can show a change."""
+    listings: Mapping[tuple[str, ...], Mapping[str, Sequence[storage.FileInfo]]] = field(default_factory=dict)
+    """The files that the run must pin, by an input's paths and then by each path.
+
+    An input without files here is listed when its first job is planned.
+    """
+    repaired: frozenset[str] = frozenset()
+    """The URLs of the modified files whose finished shards must be processed again."""
     stamps: Mapping[str, str] = field(default_factory=dict)
     """The cached digests of large model files, so that the next command need not hash them again."""
     slurm_job: str = ""

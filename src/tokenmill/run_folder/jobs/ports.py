@@ -39,6 +39,9 @@ __all__ = [
 
 MODEL_INPUTS = ("checkpoint", "reference", "teacher", "reward_model", "model")
 """Inputs of a job that hold a model."""
+TOKENIZER_INPUTS = ("tokenizer", "reward_tokenizer")
+NAMED_INPUTS = (*MODEL_INPUTS, *TOKENIZER_INPUTS, "adapter")
+"""Inputs of a job that may be given by their name on the Hub."""
 RESUME_INPUT = "resume_from"
 """The input, allowed for any training job, with a checkpoint of the same run to continue from."""
 TASKS_OPTION = "task_metrics"

@@ -17,7 +17,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from tokenmill import storage
 from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
@@ -25,8 +25,11 @@ from tokenmill.errors import InputError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import locate_job_folder, parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.storage.versions import has_tag
 
 __all__ = ["Source", "digest_of"]
+
+_File = TypeVar("_File", storage.FileInfo, InputFile)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,6 +71,17 @@ def recorded_source(value: Mapping[str, Any], locate: Callable[[str], str] = str
     parts = tuple(recorded_source(part, locate) for part in value.get("parts", ()))
     paths = tuple(map(locate, value["paths"]))
     return Source(folder=locate(value["folder"]), port=value["port"], paths=paths, parts=parts)
+
+
+def without_needless_tag(file: _File, run_url: str) -> _File:
+    """Reduce a local file's version to its size, if the file is in this run or in any job's folder.
+
+    tokenmill writes such files once, and a copy of a run must continue although they all have new times.
+    """
+    if not has_tag(file.version) or not storage.is_local(file.url):
+        return file
+    is_in_run = bool(run_url) and file.url.startswith(f"{run_url.rstrip('/')}/")
+    return replace(file, version=str(file.num_bytes)) if is_in_run or parse_job_path(file.url) else file
 
 
 def digest_of(files: Mapping[str, Sequence[InputFile]]) -> str:
