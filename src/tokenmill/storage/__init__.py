@@ -724,6 +724,9 @@ class OutputFile(io.RawIOBase):
     is complete.
     """
 
+    _partial = ""
+    """The hidden name of a local file that replaces ``url`` when it is closed."""
+
     def __init__(self, url: str, *, replaces: bool = False) -> None:
         self.url = url
         self._replaces = replaces
