@@ -361,8 +361,9 @@ class _JobRunner(StepRunner):
         """Lock the pass's folder, and delete it afterwards unless the same command can continue in it."""
         with contextlib.ExitStack() as temporary, contextlib.ExitStack() as lock:
             try:
-                # A colleague's `remove` must be able to delete this folder.
-                storage.share_with_group(self._place.base_url)
+                # A colleague's `remove` must be able to delete this folder. A --work-dir is no run folder.
+                if not self._place.options.work_dir:
+                    storage.share_with_group(self._place.base_url)
                 lock.enter_context(lock_run(self._folder.url))
             except (StorageError, OSError):  # the run is read-only, or its disk is full
                 if self._place.options.work_dir:

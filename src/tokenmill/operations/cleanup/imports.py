@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.listing.locations import list_input, needs_pin
+from tokenmill.listing.locations import is_local_input, list_input
 from tokenmill.operations.cleanup.needed import NeededResults, has_port
 from tokenmill.run_folder.changes import changed_inputs
 from tokenmill.run_folder.files.paths import has_manifest
@@ -107,7 +107,7 @@ def _has_source(folder: JobFolder) -> bool:
         return False
     paths = folder.sources["model"].paths
     # A remote source counts only if it is a model on the Hub.
-    if any(map(needs_pin, paths)):
+    if not all(map(is_local_input, paths)):
         return all(map(storage.is_hub_model, paths))
     present_files = {file.url for path in paths for file in list_input(path)}
     num_planned = len(folder.planned_files("model"))
