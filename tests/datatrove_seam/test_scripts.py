@@ -143,7 +143,7 @@ def test_only_ranks_without_a_datatrove_completion_marker_are_rerun():
         assert take_calls() == "1"
 
     # A new comment in the script does not make the outputs outdated.
-    assert "OLD" not in start("# a comment\n" + PLAIN, *HERE)
+    start("# a comment\n" + PLAIN, *HERE)
     assert take_calls() == ""
 
 
@@ -154,18 +154,18 @@ def test_datatrove_script_without_reusable_completion_markers_reruns_all_ranks(v
         assert take_calls() == "012"
 
 
-def test_changed_datatrove_pipeline_is_flagged_as_outdated_until_its_ranks_rerun():
+def test_changed_datatrove_pipeline_is_refused_until_its_ranks_rerun():
     body = "first = Local(steps(least=int(sys.argv[2])), logging_dir='a')\n"
     body += "Local(steps('out', 'end'), logging_dir='b', depends=first).run()"
 
-    # Run both executors, then change a parameter of the first. Both are flagged on every start.
+    # Run both executors, then change a parameter of the first. Keeping the results does not hide the change.
     start(body, *HERE, "--", "--least", "2")
-    for _ in range(2):
-        assert start(body, *HERE, "--quiet", "--", "--least", "3").count("OLD") == 2
+    assert start(body, *HERE, "--keep-old-inputs", "--", "--least", "3").count("keeps their results") == 2
+    assert "a/completions" in start(body, *HERE, "--", "--least", "3", code=1)
 
-    # Rerun the first executor with the new parameter. One executor is still flagged.
+    # Rerun the first executor with the new parameter. The second is still outdated.
     shutil.rmtree("a/completions")
-    assert start(body, *HERE, "--", "--least", "3").count("OLD") == 1
+    assert start(body, *HERE, "--keep-old-inputs", "--", "--least", "3").count("keeps their results") == 1
     assert '"xx"' not in Path("out/00000.jsonl").read_text()
 
     # A different number of tasks for the same logging folder is rejected.
@@ -190,8 +190,8 @@ def test_script_bug_suggests_rerunning_the_script_and_completed_ranks_are_kept()
     for text in (first, CliRunner().invoke(app, ["resume", "runs/script"]).output):
         assert re.search("fix: .*start the script", text)
         assert "tokenmill resume" not in text
-    text = start(body.format("True"), *HERE)
-    assert "OLD" in text
+    text = start(body.format("True"), *HERE, "--keep-old-inputs")
+    assert "keeps their results" in text
     assert "anew" not in text
     assert "starts over" not in text
 
@@ -298,16 +298,16 @@ def test_datatrove_command_forwards_script_arguments_and_exit_code():
         tokenmill.datatrove.LocalPipelineExecutor([], tokenmill={"sight": "mine"})
 
 
-def test_monkeypatch_of_a_datatrove_class_that_workers_cannot_see_is_reported(caplog):
-    body = "JsonlReader.mine = lambda self: 1\nLocal(steps()).run()\ndel JsonlReader.mine"
-    assert "patch of JsonlReader.mine" in start(body, "--dry-run") + caplog.text
+def test_monkeypatch_of_a_datatrove_class_that_workers_cannot_see_is_refused():
+    body = "JsonlReader.mine = lambda self: 1\ntry: Local(steps()).run()\nfinally: del JsonlReader.mine"
+    assert "patch of JsonlReader.mine" in start(body, "--dry-run", code=1)
 
 
-def test_monkeypatch_of_a_datatrove_class_from_a_user_module_is_reported(caplog):
+def test_monkeypatch_of_a_datatrove_class_from_a_user_module_is_refused():
     Path("team_patches.py").write_text("def read(): pass")
     body = "import team_patches\nJsonlReader.ours = staticmethod(team_patches.read)\n"
-    text = start(body + "Local(steps()).run()\ndel JsonlReader.ours", "--dry-run") + caplog.text
-    assert set(re.findall(r"patch of (\S+):", text)) == {"JsonlReader.ours"}
+    text = start(body + "try: Local(steps()).run()\nfinally: del JsonlReader.ours", "--dry-run", code=1)
+    assert re.findall(r"patch of (.+)", text) == ["JsonlReader.ours"]
 
 
 def test_script_that_puts_a_datatrove_fork_on_sys_path_fails_with_pythonpath_hint():

@@ -12,8 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill.cli import app
 from tokenmill.errors import ItemError
-from tokenmill.mapping import live_output
-from tokenmill.mapping.command import CommandResult
+from tokenmill.mapping import item_files, live_output
 from tokenmill.mapping.command_context import build_command
 from tokenmill.mapping.placeholders import parse_command
 from tokenmill.mapping.shell_process import run_script
@@ -50,7 +49,6 @@ def test_map_command_keeps_other_results_and_retries_only_the_failed_item():
     Path("ok").touch()
     result = run_map(*words)
     assert result.stdout == "1\n2\n3\n"
-    assert "OLD" not in result.stderr
     assert sorted(Path("calls").read_text().split()) == list("abbbc")
 
 
@@ -61,13 +59,49 @@ def test_map_command_stores_large_output_in_a_file_and_detects_damage():
     assert "damaged" in run_map("seq", "50000", "1", code=1).stderr
 
 
-def test_map_command_reruns_after_a_script_edit_and_warns_after_an_item_file_edit():
-    Path("item").write_text("1")
+def test_map_command_reruns_after_a_script_edit():
     for word in ("old", "new"):
         Path("my script.sh").write_text(f"echo {word}")
         assert run_map("sh 'my script.sh'", "item").stdout == f"{word}\n"
-    Path("item").write_text("22")
-    assert "'item' was changed" in run_map("sh 'my script.sh'", "item").stderr
+
+
+def test_map_command_runs_only_the_items_whose_file_has_other_content():
+    def map_files(*flags):
+        return run_map(*flags, "echo {} | tee -a calls >/dev/null; cat {}", "a", "b").stdout
+
+    Path("a").write_text("1")
+    Path("b").write_text("2")
+    assert map_files() == "12"
+    Path("a").write_text("3")
+    os.utime("b", (1, 1))
+    assert map_files("--keep-old-inputs") == "12"
+    assert map_files() == "32"
+    Path("a").write_text("1")
+    assert map_files() == map_files() == "12"
+    assert Path("calls").read_text().split() == list("abaa")
+
+
+def test_map_command_is_refused_if_a_file_changes_that_it_edits_in_place():
+    Path("a").write_text("1")
+    run_map("printf x >>{}; : {}", "a")
+    run_map("printf x >>{}; : {}", "a")
+    assert Path("a").read_text() == "1x"
+    Path("a").write_text("22")
+    assert "--use-new-inputs" in run_map("printf x >>{}; : {}", "a", code=1).stderr
+    run_map("--use-new-inputs", "printf x >>{}; : {}", "a")
+    assert Path("a").read_text() == "22x"
+
+
+def test_large_file_with_another_time_is_neither_the_same_nor_changed(monkeypatch):
+    monkeypatch.setattr(item_files, "MAX_HASHED_BYTES", 0)
+    Path("a").write_text("1")
+    [version], _ = item_files.split_result(
+        item_files.FileWatch(item_files.ItemPaths(["a"])).attach_versions(b"")
+    )
+    os.chmod("a", 0o600)
+    assert version.compare() == "same"
+    os.utime("a", (1, 1))
+    assert version.compare() == "unknown"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +136,7 @@ def test_map_command_tracks_input_paths_built_from_a_placeholder(command):
     Path("in").mkdir()
     Path("in/a b.txt").touch()
     function = build_command(parse_command(f"{command}; echo >log; echo >>{{}}.log"), ())
-    assert list(CommandResult(*function(["a b"])).stamps) == ["in/a b.txt"]
+    assert list(filter(os.path.isfile, function.list_item_paths(["a b"]).own)) == ["in/a b.txt"]
 
 
 def test_map_command_warns_about_stored_variable_values_and_pasted_secrets(monkeypatch):

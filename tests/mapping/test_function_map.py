@@ -1,6 +1,7 @@
 """``tokenmill.map``: results, failures, and what a second call runs."""
 
 import ctypes
+import json
 import os
 import random
 import resource
@@ -16,10 +17,10 @@ import pytest
 from run_folders import attempts as read_attempts
 
 import tokenmill
-from tokenmill.errors import ConfigError, FormatError, IdentityError, MapError
+from tokenmill.errors import ConfigError, FormatError, IdentityError, InputChangedError, MapError
 from tokenmill.executors.control import trust
 from tokenmill.executors.frozen.pickles import Digester, hash_bytes
-from tokenmill.mapping import job, surroundings
+from tokenmill.mapping import batches, item_files, job, surroundings
 from tokenmill.run_folder.reading import folders_of
 
 SCRIPT = """
@@ -211,36 +212,83 @@ def test_recorded_peak_memory_of_a_map_includes_its_child_process(monkeypatch):
 
 
 @pytest.mark.not_quick
-def test_map_warns_about_cached_results_after_files_packages_or_folder_change(tmp_path, monkeypatch, capsys):
-    def map_files():
-        options = {"executor": "local", "quiet": True, "return_exceptions": True}
-        tokenmill.map(lambda path: int(path.read_text()), files, tmp_path / "run", **options)
-        return capsys.readouterr().err
+def test_map_follows_an_edited_file_and_is_refused_in_another_working_folder(tmp_path, monkeypatch, capsys):
+    def map_files(**options):
+        items = [(tmp_path / "a", 10)]
+        return tokenmill.map(
+            lambda pair: int(pair[0].read_text()), items, tmp_path / "run", executor="local", **options
+        )
 
-    files = [tmp_path / "good", tmp_path / "bad"]
-    files[0].write_text("1")
-    files[1].write_text("")
-    assert "OLD" not in map_files()
-    files[1].write_text("2")
-    assert "OLD" not in map_files() + map_files()
-    files[0].write_text("11")
+    Path("a").write_text("1")
+    assert map_files() == [1]
+    Path("a").write_text("2")
     monkeypatch.setattr(surroundings, "installed_versions", lambda: {"numpy": "99"})
+    assert map_files() == [2]
+    assert "is 99" in capsys.readouterr().err
     monkeypatch.chdir(tmp_path.parent)
-    for warning in (map_files(), map_files()):
-        assert all(part in warning for part in ("good' has changed", "is 99", "working folder"))
+    with pytest.raises(InputChangedError, match="working folder"):
+        map_files()
+    assert map_files(keep_old_inputs=True) == [2]
 
 
 @pytest.mark.not_quick
-def test_map_warns_about_module_variables_reassigned_after_import(tmp_path, monkeypatch, capsys):
-    Path("map_settings.py").write_text("A = 1\nB: dict = {1: 2}\nC = 1\nC += A\nD = [1]\nD.pop()\nCACHE = {}")
+def test_map_of_release_0_8_is_compared_by_the_sizes_that_it_recorded(monkeypatch):
+    Path("a").write_text("1")
+    assert tokenmill.map(os.path.getsize, ["a"], "run", executor="local") == [1]
+    monkeypatch.setattr(
+        "tokenmill.api.map_changes.split_result", lambda data: ([], item_files.split_result(data)[1])
+    )
+    [record] = Path("run/pickles").glob("?" * 32 + ".json")
+    files = {"a": [1, Path("a").stat().st_mtime_ns]}
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"files": files}))
+    assert tokenmill.map(os.path.getsize, ["a"], "run", executor="local") == [1]
+    Path("a").write_text("22")
+    os.utime("a", (time.time() + 10,) * 2)
+    with pytest.raises(InputChangedError, match="'a' has changed"):
+        tokenmill.map(os.path.getsize, ["a"], "run", executor="local")
+
+
+SETTINGS = """
+import pathlib, random
+A = 1
+B: dict = {1: 2}
+UNUSED = 1
+FOLDER = pathlib.Path("a")
+CACHE = {}
+REGISTRY = {}
+_model = None
+rng = random.Random(0)
+def register(function):
+    REGISTRY[function.__name__] = function
+@register
+def plugin(): pass
+def load(key):
+    global _model
+    _model = _model or "model"
+    CACHE[key] = len(REGISTRY)
+def scale(x): return A * B[1] * x, FOLDER, load(x)
+def draw(item): return rng.random(), item.seed
+def draw_seeded(item): return rng.seed(item), rng.random()
+"""
+
+
+@pytest.fixture
+def settings(tmp_path, monkeypatch):
+    Path("map_settings.py").write_text(SETTINGS)
     monkeypatch.syspath_prepend(tmp_path)
-    settings = __import__("map_settings")
-    try:
-        settings.A = settings.B[1] = settings.CACHE[1] = 3
-        run_map(lambda x: settings.A * x, [1], dry_run=True)
-    finally:
-        del sys.modules["map_settings"]
-    assert "value of map_settings.A, map_settings.B. " in capsys.readouterr().err
+    yield __import__("map_settings")
+    del sys.modules["map_settings"]
+
+
+@pytest.mark.not_quick
+def test_map_refuses_a_function_that_reads_a_module_variable_changed_after_import(settings):
+    settings.scale(1)  # fills the caches
+    settings.UNUSED = 3
+    run_map(settings.scale, [1], dry_run=True)
+    settings.A = settings.B[1] = 3
+    settings.FOLDER = Path("b")
+    with pytest.raises(ConfigError, match=r"value of map_settings.A, map_settings.B, map_settings.FOLDER\n"):
+        run_map(settings.scale, [1])
 
 
 @pytest.mark.not_quick
@@ -252,14 +300,14 @@ def test_map_warns_when_the_function_captures_a_secret(monkeypatch, capsys):
 
 
 @pytest.mark.not_quick
-def test_map_pickle_files_are_writable_only_by_their_owner():
+def test_map_pickle_files_are_private():
     before = os.umask(0o002)
     try:
         run_map(lambda x: 1 / x, [1, 0], return_exceptions=True)
     finally:
         os.umask(before)
     files = [*Path("run").glob("pickles/*"), *Path("run").rglob("*.bin")]
-    assert {path.stat().st_mode & 0o777 for path in files} == {0o644}
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
 
 
 @pytest.mark.not_quick
@@ -345,15 +393,20 @@ def test_interrupted_map_batch_waits_before_exiting_only_under_a_scheduler(is_qu
 
 
 @pytest.mark.not_quick
-def test_map_warns_when_an_environment_variable_differs_from_that_of_cached_results(monkeypatch, capsys):
-    for value, count, is_old in [("a", 1, False), ("a", 1, False), ("b", 2, True), ("a", 2, True)]:
-        monkeypatch.setenv("MODE", value)
-        run_map(lambda _: os.environ["MODE"], range(count))
-        assert ("$MODE had a different value" in capsys.readouterr().err) == is_old
+def test_map_is_refused_when_an_environment_variable_differs_from_that_of_its_results(monkeypatch):
+    def read_mode(**options):
+        return run_map(lambda _: os.environ["MODE"], [1], **options)
+
+    monkeypatch.setenv("MODE", "a")
+    assert read_mode() == ["a"]
+    monkeypatch.setenv("MODE", "b")
+    with pytest.raises(InputChangedError, match="MODE had a different value"):
+        read_mode()
+    assert read_mode(use_new_inputs=True) == read_mode() == ["b"]
 
 
 @pytest.mark.not_quick
-def test_map_warns_about_environment_variables_that_will_not_reach_slurm_tasks(tmp_path, monkeypatch, capsys):
+def test_map_stores_the_named_variables_that_slurm_tasks_would_not_inherit(tmp_path, monkeypatch, capsys):
     Path("site.yaml").write_text("name: mine\nenvironment: [PASSED]")
     Path("map_modes.py").write_text("import os\nA = os.getenv('LEVEL'), os.getenv('PASSED')")
     monkeypatch.syspath_prepend(tmp_path)
@@ -366,7 +419,19 @@ def test_map_warns_about_environment_variables_that_will_not_reach_slurm_tasks(t
         return map_modes.A, os.getenv("MODE"), os.getenv("HOME"), os.getenv("NOT_SET")
 
     tokenmill.map(work, [1], site="site.yaml", dry_run=True)
-    assert "reads $LEVEL, $MODE, but" in capsys.readouterr().err
+    assert "stores the value of $LEVEL, $MODE\n" in capsys.readouterr().err
+
+
+@pytest.mark.not_quick
+def test_mapped_function_gets_its_stored_variables_and_those_of_one_slurm_task(monkeypatch):
+    read_function = batches.read_function
+    monkeypatch.setattr(
+        job, "read_function", lambda *words: read_function(*words)._replace(variables=[("MODE", "a")])
+    )
+    names = ["SLURM_PROCID", "SLURM_NTASKS", "SLURM_STEP_NUM_TASKS"]
+    for name in names:
+        monkeypatch.setenv(name, "2")
+    assert tokenmill.map(os.getenv, ["MODE", *names], "run", executor="local") == ["a", "0", "1", "1"]
 
 
 @pytest.mark.not_quick
@@ -378,13 +443,15 @@ def test_map_batch_reports_its_first_failed_item_while_it_is_still_running(monke
 
 
 @pytest.mark.not_quick
-def test_map_warns_that_a_captured_random_generator_is_copied(capsys):
+def test_map_refuses_a_random_generator_that_every_task_would_copy(settings):
     own = random.Random(0)
-    run_map(lambda _: own.random(), [1], dry_run=True)
-    assert "COPY of the random generator own," in capsys.readouterr().err
+    for function, name in [(lambda _: own.random(), "own"), (settings.draw, "map_settings.rng")]:
+        with pytest.raises(ConfigError, match=f"random generator {name},"):
+            run_map(function, [1, 2])
     draw = random.random  # each task has its own global generator
-    run_map(lambda x: draw() + random.Random(x).random(), [1], dry_run=True)
-    assert "generator" not in capsys.readouterr().err
+    run_map(
+        lambda x: (draw(), random.Random(x).random(), own.seed(x), settings.draw_seeded(x)), [1], dry_run=True
+    )
 
 
 @pytest.mark.not_quick
@@ -405,7 +472,7 @@ def test_digest_of_a_numba_function_depends_on_its_code_and_options():
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("is_of_release", [False, True])
-def test_editing_a_data_file_next_to_the_mapped_module_warns_instead_of_rerunning(
+def test_editing_a_data_file_next_to_the_mapped_module_does_not_return_old_results(
     is_of_release, monkeypatch, capsys
 ):
     source = (
@@ -425,8 +492,11 @@ def test_editing_a_data_file_next_to_the_mapped_module_warns_instead_of_rerunnin
     tokenmill.map(read, [1], executor="local")
     assert "0 of 1 items to run" in capsys.readouterr().err
     Path("scores.csv").write_text("2")
-    assert tokenmill.map(read, [1], executor="local") == (["2"] if is_of_release else ["1"])
-    assert ("scores.csv' has changed" in capsys.readouterr().err) != is_of_release
+    os.utime("scores.csv", (time.time() + 10,) * 2)
+    if not is_of_release:
+        with pytest.raises(InputChangedError, match="csv' has changed"):
+            tokenmill.map(read, [1], executor="local")
+    assert tokenmill.map(read, [1], executor="local", use_new_inputs=not is_of_release) == ["2"]
 
 
 @pytest.mark.not_quick

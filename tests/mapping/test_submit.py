@@ -83,12 +83,21 @@ def test_submit_reruns_a_finished_command_only_after_a_code_edit_or_with_again()
 
 
 @pytest.mark.not_quick
-def test_submit_retries_a_failing_command_once_and_returns_its_exit_code():
+@pytest.mark.slow_except("default")
+@pytest.mark.parametrize(
+    ("flags", "num_tries"),
+    [
+        pytest.param([], 1, id="default"),
+        pytest.param(["--max-restarts=5"], 2, id="restarts"),
+        pytest.param(["--set=script.resources.max_attempts=3"], 3, id="attempts"),
+    ],
+)
+def test_submit_returns_the_exit_code_of_a_failing_command_and_retries_only_on_request(flags, num_tries):
     script = "if [ $RANK = 1 ]; then echo x >>tries; echo why; exit 7; fi; sleep 600"
-    result = submit("-n", "2", "--", "bash", "-c", script, code=7)
+    result = submit("-n", "2", *flags, "--", "bash", "-c", script, code=7)
     assert "rank 1 of 2" in result.stderr
     assert "why" in result.stderr
-    assert Path("tries").read_text() == "x\nx\n"
+    assert Path("tries").read_text() == "x\n" * num_tries
 
 
 @pytest.mark.not_quick

@@ -23,6 +23,7 @@ from tokenmill.api.arguments import (
 )
 from tokenmill.api.driving import RunMode
 from tokenmill.api.flags import read_keyword_flags
+from tokenmill.api.map_changes import ChangeOptions
 from tokenmill.api.mapping import MapOptions, MapRun, load_map, read_outcomes, start_map
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.functions import name_function
@@ -41,6 +42,8 @@ class MapKeywords(DriverKeywords, total=False):
 
     dry_run: bool
     details: bool
+    keep_old_inputs: bool
+    use_new_inputs: bool
     overrides: Overrides
     version: str | int
 
@@ -71,10 +74,13 @@ def map(
             or a ``controller``, the returned list is empty.
             ``overrides={"jobs.map.resources.hang_seconds": 60}`` fails an item that takes over a minute. With
             ``version=1``, the version and the function's name replace the digest of its code and variables,
-            so results stay valid until you give another version.
+            so results stay valid until you give another version. An item runs again if a file that it names
+            has changed, unless ``keep_old_inputs`` is set. ``use_new_inputs`` also runs it in doubtful cases.
 
     Raises:
-        ConfigError: an option is invalid, or the function or an item cannot be pickled.
+        ConfigError: an option is invalid, the function or an item cannot be pickled, or the function needs a
+            random generator or a changed module variable of this process.
+        InputChangedError: results of earlier calls may be out of date.
         MapError: items have failed or are not done. The error holds the other results.
     """
     _check_arguments(function, items, batch_size)
@@ -92,6 +98,7 @@ def map(
         own_flags=[f"--{name.replace('_', '-')}" for name in own_keywords],
         version=_read_version(options.get("version")),
         parts=_name_arguments(function),
+        changes=ChangeOptions(keeps_old=mode.keep_old_inputs, uses_new=mode.use_new_inputs),
     )
     folder = _read_run_dir(run_dir, map_options.label)
     with called_from_python(_WHERE, trust_run=options.get("trust_run", False)):

@@ -57,7 +57,9 @@ class EarlierWork:
         self.adopted: dict[str, MapJob] = {}
         # Read the queue before the results. Otherwise an item that finishes in between would seem missing.
         self._live = self._find_live(executor, may_wait=may_wait)
-        self._kinds = {job: job.read_kinds(_warn_of_damage) for job in jobs}
+        self._kinds = {
+            job: {index: record.kind for index, record in job.read_outcomes(_warn_of_damage)} for job in jobs
+        }
         self.done = {index for job in jobs for index in self._find_items(job, RecordKind.RESULT)}
         failed = {index for job in jobs for index in self._find_items(job, RecordKind.FAILURE)}
         done_or_running = self.done.union(*(job.indices for job in self._live))
@@ -111,6 +113,10 @@ class EarlierWork:
                 if unfinished == missing:
                     return job
         return None
+
+    def has_results(self, job: MapJob | None) -> bool:
+        """Return whether a job holds a result of any of this call's items."""
+        return job is not None and bool(self._find_items(job, RecordKind.RESULT))
 
     def choose_name(self) -> str:
         """Return a name for a new job that no queued or running job has."""

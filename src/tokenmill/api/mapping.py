@@ -19,6 +19,7 @@ from tokenmill import storage
 from tokenmill.api.admission import check_run
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
 from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.map_changes import ChangeOptions, MapCall, follow_changes
 from tokenmill.api.map_identity import (
     add_earlier_digests,
     describe_change,
@@ -47,16 +48,23 @@ from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver_lock import OutdatedPlanError, find_idle_epoch
 from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
-from tokenmill.executors.frozen.assignments import find_reassigned
+from tokenmill.executors.frozen.assignments import ModuleState
 from tokenmill.executors.frozen.pickles import Digester, dump_pickle, hash_bytes, pickling_errors
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
+from tokenmill.mapping.item_files import split_result
 from tokenmill.mapping.outcomes import build_item_error
 from tokenmill.mapping.records import Codec, RecordKind, failure_record
 from tokenmill.mapping.reuse import UNWANTED, MapJob, list_jobs, read_records
-from tokenmill.mapping.surroundings import compare_surroundings, find_variable_names
+from tokenmill.mapping.surroundings import (
+    Surroundings,
+    SurroundingsRecord,
+    find_variable_names,
+    read_record,
+    read_surroundings,
+)
 from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
@@ -66,12 +74,12 @@ from tokenmill.run_folder.graph import refuse_foreign
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.reading import MAP
+from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
 JOB = MAP
-_MAX_NAMED = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +100,7 @@ class MapOptions:
     """Format string that shows in messages how the caller passes a version."""
     parts: Mapping[str, object] = field(default_factory=dict)
     """Values that the function depends on, keyed by the phrase that names them if they change."""
+    changes: ChangeOptions = field(default_factory=ChangeOptions)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,12 +120,11 @@ class MapRun:
     """The pickled function, together with the definitions that it uses."""
     module_places: Sequence[str]
     """The file or folder of each top-level module of the user that the function needs."""
-    variable_names: Collection[str]
-    """The string literals in the function's code that may be names of environment variables."""
-    data_files: Sequence[str]
-    """Small data files that the function's modules refer to."""
-    generators: Collection[str]
-    """Names of the function's variables that are random generators."""
+    passed_variables: Mapping[str, str]
+    """The variables that the function's code names, and that its tasks would not inherit."""
+    surroundings: Surroundings
+    record: SurroundingsRecord
+    """The surroundings of earlier calls, to which this call adds its own."""
     items: Sequence[Any]
     item_digests: bytes
     """The digests of all items, concatenated in the order of the items."""
@@ -139,8 +147,9 @@ def load_map(
     If ``run_dir`` is empty, the folder is named after the function's digest.
 
     Raises:
-        ConfigError: an option is invalid, something cannot be pickled, or the folder holds another kind of
-            run.
+        ConfigError: an option is invalid, something cannot be pickled, tasks would lack state of this
+            process, or the folder holds another kind of run.
+        InputChangedError: results of earlier calls may be out of date.
     """
     item_list = list(items)
     digester = Digester()
@@ -150,6 +159,9 @@ def load_map(
         parts = digester.parts | {name: digester.digest(value).hex() for name, value in options.parts.items()}
         item_digests = _digest_items(digester, item_list)
     code = digester.find_code()
+    state = ModuleState(digester, code.places)
+    state.refuse_lost_assignments(f"function {options.label}")
+    state.refuse_shared_generators(f"function {options.label}")
     parts |= {f"the module {path}": checksum for path, checksum in code.sources.items()}
     if options.version:
         digest, run_dir = identify_by_version(function, options.label, options.version, run_dir)
@@ -170,20 +182,34 @@ def load_map(
         code_names=code.names,
     )
     overrides = _resolve_overrides(config, placement, options)
+    # Give new keys to the items whose results are out of date.
+    task_variables, passed_variables = _find_variables(
+        find_variable_names(digester.code_objects, code.files), placement
+    )
+    call = MapCall(
+        run_url=storage.absolute(run_dir),
+        config=config,
+        function=function,
+        items=item_list,
+        item_digests=item_digests,
+        surroundings=read_surroundings(task_variables, code.data_files),
+    )
+    record = read_record(call.run_url, config.function_digest, call.surroundings)
+    call = follow_changes(call, record, options.changes)
     return MapRun(
         run_dir=run_dir,
         options=options,
         overrides=tuple(overrides),
         num_tasks=recipe_of_values(_parse_recipe(config), overrides).jobs[0].resources.tasks,
-        config=config,
+        config=call.config,
         parts=FunctionParts(digests=parts, definitions=name_definitions(digester.definitions)),
         function=pickled_function,
         module_places=code.places,
-        variable_names=find_variable_names(digester.code_objects, code.files),
-        data_files=code.data_files,
-        generators=digester.generators,
+        passed_variables=passed_variables,
+        surroundings=call.surroundings,
+        record=record,
         items=item_list,
-        item_digests=item_digests,
+        item_digests=call.item_digests,
         codec=Codec(definitions),
     )
 
@@ -344,8 +370,13 @@ def prepare_call(map_run: MapRun, executor: Executor, output: Output, *, may_wri
             _store(map_run, run_url, own_jobs.values(), new_items)
         storage.write_atomic(command.recipe, command.text.encode())
         earlier.retry_failures(resumed)
-    task_variables = _check_variables(map_run.variable_names, executor)
-    _warn_of_differences(map_run, run_url, sorted(earlier.done), task_variables, may_write=may_write)
+        for config in own_jobs.values() if earlier.missing else []:
+            map_run.record.add_call(
+                map_run.surroundings, config.digest, has_results=earlier.has_results(resumed)
+            )
+        map_run.record.save(run_url, map_run.config.function_digest)
+    if earlier.done:
+        _note_kept_version(map_run)
     partial_jobs = earlier.find_partial_jobs()
     return RecipeRun(
         recipe=recipe,
@@ -385,64 +416,41 @@ def _build_recipe(
     return replace(recipe, jobs=tuple(jobs.values())), replace(command, text=text, overrides=())
 
 
-def _check_variables(names: Collection[str], executor: Executor) -> dict[str, str]:
-    """Return the values that tasks get for the environment variables ``names``.
+def _find_variables(
+    names: Collection[str], placement: PlacementOptions
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Find the values that tasks get for the environment variables ``names``.
 
-    Warns about variables that are set in this process but not passed on to tasks on the cluster.
+    Returns:
+        All those values, and the ones that the run must store because tasks would not inherit them.
     """
+    if not names:
+        return {}, {}
+    executor = make_executor(placement, only_look=True)
     site = site_of(executor)
     values = {name: value for name, value in variables().items() if name in names}
-    unexported = find_unexported(site, set(values)) if executor.queues else None
-    if unexported:
-        listed = ", ".join(f"${name}" for name in sorted(unexported))
+    unexported = sorted(find_unexported(site, set(values))) if executor.queues else []
+    secrets = [name for name in unexported if secret_values({name: values[name]})]
+    if secrets:
         print_warning(
-            f"warning: your code reads {listed}, but tasks on the "
-            "cluster do NOT get this process's value. Pass the value with functools.partial, or add the name "
-            "to `environment` in the site's file; a secret belongs under `secrets`"
+            f"warning: your code reads ${', $'.join(secrets)}, but the run stores no secret. "
+            "If tasks need it, add it to `secrets` in the site's file"
         )
-        values = {name: value for name, value in values.items() if name not in unexported}
-    return values | {
-        name: value for name, value in predict_variables(site.variables).items() if name in names
-    }
+    passed = {name: values[name] for name in unexported if name not in secrets}
+    if passed:
+        print_note(f"the run stores the value of ${', $'.join(passed)}")
+    values |= {name: value for name, value in predict_variables(site.variables).items() if name in names}
+    return values, passed
 
 
-def _warn_of_differences(
-    map_run: MapRun, run_url: str, done: Sequence[int], task_variables: Mapping[str, str], *, may_write: bool
-) -> None:
-    """Warn about each reason why the results might differ from those of a plain loop in this process."""
-    if changes := compare_surroundings(
-        run_url,
-        map_run.config,
-        map_run.items,
-        done,
-        task_variables,
-        data_files=map_run.data_files,
-        may_write=may_write,
-    ):
-        more = f"; and {len(changes) - _MAX_NAMED:,} more" if len(changes) > _MAX_NAMED else ""
+def _note_kept_version(map_run: MapRun) -> None:
+    """Name the changes of the function despite which the user's version keeps its results."""
+    if not map_run.options.version:
+        return
+    if changes := map_run.parts.name_changes(read_parts(map_run.run_dir, map_run.config.function_digest)):
         print_warning(
-            f"warning: OLD results are used, although {'; '.join(changes[:_MAX_NAMED])}{more}. "
-            "To run all items again, choose another run folder"
-        )
-    if map_run.options.version and done:
-        changed_parts = map_run.parts.name_changes(
-            read_parts(map_run.run_dir, map_run.config.function_digest)
-        )
-        if changed_parts:
-            print_warning(
-                f"warning: OLD results are used, since version {map_run.options.version} keeps them after a "
-                f"change of {changed_parts}"
-            )
-    if map_run.generators:
-        generators = ", ".join(sorted(map_run.generators))
-        print_warning(
-            f"warning: each task gets a COPY of the random generator {generators}, "
-            "so items may draw the same numbers. Create it inside the function, with a seed for each item"
-        )
-    if names := find_reassigned(map_run.module_places):
-        print_warning(
-            "warning: tasks import your modules again, and do NOT get this process's value of "
-            f"{', '.join(names)}. Assign it inside the function, or pass it with functools.partial"
+            f"warning: version {map_run.options.version} keeps the earlier results, as you asked, after a "
+            f"change of {changes}"
         )
 
 
@@ -457,7 +465,9 @@ def _store(map_run: MapRun, run_url: str, own: Iterable[MapConfig], new_items: N
             pickled_batches = [map_run.codec.dumps(items[span.start : span.stop]) for span in batch_ranges]
         batches.write_items(run_url, new_items.config, pickled_batches, new_items.keys, new_items.indices)
     for config in own:
-        batches.write_function(run_url, config, map_run.function, map_run.module_places)
+        batches.write_function(
+            run_url, config, map_run.function, map_run.module_places, map_run.passed_variables
+        )
     save_parts(run_url, map_run.config.function_digest, map_run.parts)
     warn_of_secrets([map_run.function, *pickled_batches], run_url, "the function or an item")
 
@@ -485,7 +495,7 @@ def read_outcomes(work: MapRun) -> Iterator[Any]:
             yield build_item_error(index, record)
             continue
         try:
-            yield work.codec.loads(record.data)
+            yield work.codec.loads(split_result(record.data)[1])
         except Exception as error:  # unpickling runs code of the result's class, which may raise anything
             message = f"its result cannot be unpickled: {type(error).__name__}: {error}"
             yield build_item_error(index, failure_record(record.position, message))

@@ -4,12 +4,12 @@ The job's config has a counter, ``repetition``. Keeping its value continues the 
 result. Raising it gives the job a new identity, so that the command runs again.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from tokenmill.api.flags import print_note
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.config import yaml_values
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import site_folders
@@ -25,6 +25,17 @@ JOB = "script"
 """The name of the only job of a submitted command."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class RepeatOptions:
+    """What the user has said about running a finished command again."""
+
+    again: bool = False
+    keeps_old: bool = False
+    """Whether nothing runs, even after a change (``--keep-old-inputs``)."""
+    uses_new: bool = False
+    """Whether the command also runs if a changed file may be an output (``--use-new-inputs``)."""
+
+
 def _find_last_job(run_dir: str) -> JobFolder | None:
     """Return the folder of the run's script job, or None if there is no run. Refuses other kinds of run."""
     if not is_run(run_dir):
@@ -37,11 +48,16 @@ def _find_last_job(run_dir: str) -> JobFolder | None:
     return folders[JOB]
 
 
-def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOptions, *, again: bool) -> int:
+def choose_repetition(
+    values: ScriptConfig, run_dir: str, placement: PlacementOptions, options: RepeatOptions
+) -> int:
     """Return the ``repetition`` for a submitted command.
 
     The last job's value is kept if the command is the same, and that job is either unfinished or its code is
     unchanged. Otherwise the value is raised by one. ``again`` also raises it for a finished job.
+
+    Raises:
+        InputChangedError: a file has changed that may be a config or an output, and no option decides.
     """
     last_job = _find_last_job(run_dir)
     if last_job is None:
@@ -53,15 +69,30 @@ def choose_repetition(values: ScriptConfig, run_dir: str, placement: PlacementOp
         return earlier.repetition + 1
     if last_job.manifest() is None:  # the job is unfinished, so continue it
         return earlier.repetition
-    # The same command has already finished. Check whether its code has changed since.
+    runs_again = options.again or (not options.keeps_old and _has_changed(last_job, placement, options))
+    return earlier.repetition + 1 if runs_again else earlier.repetition
+
+
+def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: RepeatOptions) -> bool:
+    """Return whether the code or a config of a finished command has changed."""
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)
     changes = code.list_changes()
-    if changes:
-        print_note(f"the command runs again, since its code has changed: {describe_changes(changes)}")
-    elif not (again or code.has_project_record):
+    doubtful = code.list_doubtful_configs()
+    if changes or (doubtful and options.uses_new):
+        names = describe_changes(changes + doubtful)
+        print_note(f"the command runs again, since its code or a config has changed: {names}")
+        return True
+    if doubtful:
+        raise InputChangedError(
+            "the command has finished before, but a file has changed that may be one of its configs",
+            where=describe_changes(doubtful),
+            fix="to run the command again, add --use-new-inputs; if the command does not read the file, "
+            "add --keep-old-inputs",
+        )
+    if not code.has_project_record:
         print_note(
             "an earlier release ran this command, so only its scripts and their imports are compared. "
             "Its configs and the other files of the project are not"
         )
-    return earlier.repetition + 1 if changes or again else earlier.repetition
+    return False

@@ -18,12 +18,12 @@ import yaml
 from tokenmill import storage
 from tokenmill.api.command_checks import build_check, print_findings
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
-from tokenmill.api.flags import print_note, resolve_flags
+from tokenmill.api.flags import ImpliedFlag, print_note, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.api.script_changes import JOB, choose_repetition
+from tokenmill.api.script_changes import JOB, RepeatOptions, choose_repetition
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import plain
@@ -56,13 +56,13 @@ def load_script(
     flags: Sequence[TypedFlag],
     overrides: Sequence[str] = (),
     *,
-    again: bool = False,
+    repeat: RepeatOptions | None = None,
     drops_on_restart: bool = False,
 ) -> RecipeRun:
     """Build the run for a command. If ``run_dir`` is empty, the folder is named after the command.
 
-    A command that has finished becomes a new job if its code has changed, or with ``again``. An unchanged,
-    unfinished command keeps the ``on_restart`` of its job, unless ``drops_on_restart`` is set.
+    A command that has finished becomes a new job if its code or a config has changed, or if ``repeat`` says
+    so. An unchanged, unfinished command keeps its job's ``on_restart``, unless ``drops_on_restart`` is set.
 
     Raises:
         ConfigError: the command or a flag is invalid, or the folder holds another kind of run.
@@ -70,8 +70,9 @@ def load_script(
     config = command if isinstance(command, ScriptConfig) else ScriptConfig(command=tuple(command))
     build_check(placement, is_real_run=True).check_submitted(config.command)  # `start_script` prints findings
     run_dir = run_dir or name_run(config.command)
-    config = replace(config, repetition=choose_repetition(config, run_dir, placement, again=again))
-    config = _follow_last_job(config, run_dir, again=again, drops_on_restart=drops_on_restart)
+    repeat = repeat or RepeatOptions()
+    config = replace(config, repetition=choose_repetition(config, run_dir, placement, repeat))
+    config = _follow_last_job(config, run_dir, again=repeat.again, drops_on_restart=drops_on_restart)
     job = {
         "entry": entry_name(script.run),
         "layout": "gang",
@@ -216,7 +217,7 @@ def _complete_flags(config: ScriptConfig, flags: Sequence[TypedFlag]) -> list[Ty
     if gpus and tasks_per_node and "gpus-per-task" not in given:  # the tasks divide the GPUs of their node
         gpus_per_node = gpus if "gpus-per-node" in given else gpus // num_nodes
         implied["gpus-per-task"] = str(max(1, gpus_per_node // tasks_per_node))
-    return [*flags, *(TypedFlag(name, (value,)) for name, value in implied.items())]
+    return [*flags, *(ImpliedFlag(name, (value,)) for name, value in implied.items())]
 
 
 def _name_flag(flag: TypedFlag) -> str:

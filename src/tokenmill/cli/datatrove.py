@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill.api.driving import RunMode
+from tokenmill.api.driving import KeepOption, RunMode
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions
@@ -55,6 +55,7 @@ class DatatroveOptions:
         bool,
         typer.Option("--dry-run", help="Run the script without starting its executors, and show the plan."),
     ] = False
+    keep_old_inputs: KeepOption = False
     detach: DetachOption = False
     controller: ControllerOption = "process"
     details: DetailsOption = False
@@ -96,7 +97,11 @@ def datatrove(
         )
     argv = [script, *(words or ())]
     run_mode = RunMode(
-        dry_run=options.dry_run, detach=options.detach, controller=options.controller, details=options.details
+        dry_run=options.dry_run,
+        detach=options.detach,
+        controller=options.controller,
+        details=options.details,
+        keep_old_inputs=options.keep_old_inputs,
     )
     script_state = DatatroveScript(
         ScriptOptions(

@@ -10,7 +10,6 @@ import itertools
 import os
 import shlex
 import sys
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any
@@ -18,8 +17,9 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill.api.command_checks import build_check, print_findings
-from tokenmill.api.driving import RunMode
+from tokenmill.api.driving import KeepOption, NewInputsOption, RunMode
 from tokenmill.api.flags import print_note
+from tokenmill.api.map_changes import ChangeOptions
 from tokenmill.api.mapping import JOB, MapOptions, MapRun, load_map, read_outcomes, start_map
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import (
@@ -37,7 +37,7 @@ from tokenmill.cli.parsing.words import CommandLine, find_other_names, suggest
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.cli.smoke_options import CommandSmokeOptions
 from tokenmill.errors import ItemError, JobError, MapError
-from tokenmill.mapping.command import CommandResult, ShellCommand, read_stamps
+from tokenmill.mapping.command import CommandResult, ShellCommand
 from tokenmill.mapping.command_context import build_command, find_edited_scripts, name_parts
 from tokenmill.mapping.item_lists import SEPARATORS, read_lists
 from tokenmill.mapping.placeholders import parse_command
@@ -83,6 +83,8 @@ class _Options(CommandSmokeOptions):
             help="Reuse the command's results until NAME changes, even if its scripts are edited.",
         ),
     ] = ""
+    keep_old_inputs: KeepOption = False
+    use_new_inputs: NewInputsOption = False
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the commands and the plan, and stop.")] = (
         False
@@ -214,8 +216,8 @@ def map_command(
     runs for all combinations, and `{1}` and `{2}` are the items of each list. A command without a placeholder
     gets the item as its last argument.
 
-    Repeating a map runs only the items that are neither finished nor running. --json prints a summary in
-    place of the outputs.
+    Repeating a map runs only the items that are neither finished nor running, or whose file has changed.
+    --json prints a summary in place of the outputs.
     """
     options.begin_smoke_test()
     lists = read_lists(items or (), options.arg_file or (), is_null=options.null, note=print_note)
@@ -237,7 +239,8 @@ def map_command(
         print_findings(check, is_quiet=output.quiet)
     map_options = _read_options(shell_command, function, options, resources, len(rows))
     if options.code_version:  # do not track the scripts, or editing one would fail the items
-        function = replace(function, scripts={})
+        other_words = tuple(word for word in function.other_words if word not in function.scripts)
+        function = replace(function, scripts={}, other_words=other_words)
     _announce_stored(shell_command, function)
     map_run = load_map(function, rows, options.run_dir, placement, map_options)
     if options.smoke_test:
@@ -276,6 +279,12 @@ def _read_options(
         version=options.code_version,
         version_option="--code-version {}",
         parts=name_parts(function),
+        changes=ChangeOptions(
+            keeps_old=options.keep_old_inputs,
+            uses_new=options.use_new_inputs,
+            keep_option="--keep-old-inputs",
+            new_option="--use-new-inputs",
+        ),
     )
 
 
@@ -305,7 +314,6 @@ def _run(
     """Run the map, print the outputs of the finished items, and raise if any item has no result."""
     serve_torchrun_rank(placement, map_run.run_dir)
     progress_only = replace(output_of_function(quiet=True), quiet=output.quiet or output.json)
-    started = time.time()
     error = None
     try:
         with stdout_to_stderr():
@@ -316,7 +324,7 @@ def _run(
         hint = "once the run is complete, the same map without --detach prints the outputs"
         output.show({"run": map_run.run_dir}, lambda: print_note(hint), map_run.run_dir)
         return
-    item_errors = _print_outputs(map_run, started, output)
+    item_errors = _print_outputs(map_run, output)
     _print_failures(map_run, item_errors, output)
     if item_errors and all(item_error.has_run for item_error in item_errors):
         fix = f"repeat the map to run only these; see: tokenmill logs {shlex.quote(map_run.run_dir)} --failed"
@@ -330,13 +338,9 @@ def _run(
         raise error or item_errors[0]
 
 
-def _print_outputs(map_run: MapRun, started: float, output: Output) -> list[ItemError]:
-    """Print the outputs of the finished items, and return the errors of the other items.
-
-    Warns if a result from an earlier call is reused although its input file has changed since.
-    """
+def _print_outputs(map_run: MapRun, output: Output) -> list[ItemError]:
+    """Print the outputs of the finished items, and return the errors of the other items."""
     item_errors = []
-    changed_paths: set[str] = set()
     num_with_stderr = 0
     for outcome in read_outcomes(map_run):
         if isinstance(outcome, ItemError):
@@ -345,17 +349,8 @@ def _print_outputs(map_run: MapRun, started: float, output: Output) -> list[Item
         result = CommandResult(*outcome)
         if result.has_stderr:
             num_with_stderr += 1
-        if result.ended < started:
-            changed_stamps = result.stamps.items() - read_stamps(result.stamps).items()
-            changed_paths.update(path for path, _ in changed_stamps)
         if not output.json:
             _write(result.read_stdout(map_run.run_dir))
-    if changed_paths:
-        more = f" (and {len(changed_paths) - 1:,} more)" if len(changed_paths) > 1 else ""
-        print_warning(
-            f"warning: the file {min(changed_paths)!r}{more} was changed or deleted after its command ran, "
-            "and the OLD results were used. To run all items again, choose another --run-dir"
-        )
     if num_with_stderr and not output.quiet:
         print_note(
             f"{num_with_stderr:,} of the successful commands wrote to stderr: "

@@ -15,11 +15,11 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.api.driving import RecipeRun, RunMode
+from tokenmill.api.driving import KeepOption, NewInputsOption, RecipeRun, RunMode
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, output_of_function, print_warning
 from tokenmill.api.placement import PlacementOptions, uses_sbatch
-from tokenmill.api.script_changes import JOB
+from tokenmill.api.script_changes import JOB, RepeatOptions
 from tokenmill.api.submitting import load_script, name_run, start_script
 from tokenmill.cli.command import Output, SetOption, command, print_json_error, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
@@ -57,11 +57,14 @@ class _Options:
         ),
     ] = None
     max_restarts: Annotated[
-        int,
+        int | None,
         typer.Option(
-            min=0, metavar="N", help="On a cluster, restart the script at most N times before the run fails."
+            min=0,
+            metavar="N",
+            help="On a cluster, restart the script at most N times before the run fails. The default is "
+            f"{MAX_RESTARTS}. With this option or --on-restart, a script that fails gets one more try.",
         ),
-    ] = MAX_RESTARTS
+    ] = None
     on_restart: Annotated[
         list[str] | None,
         typer.Option(
@@ -91,6 +94,8 @@ class _Options:
     again: Annotated[
         bool, typer.Option("--again", help="Run the command again, even if it has already finished.")
     ] = False
+    keep_old_inputs: KeepOption = False
+    use_new_inputs: NewInputsOption = False
     overrides: SetOption = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the batch script, and stop.")] = False
     detach: DetachOption = False
@@ -144,10 +149,14 @@ def submit(
     if not (options.dry_run or smoke.smoke_test):
         serve_torchrun_rank(placement, run_dir)
 
-    # Build the run. The first start of the script counts towards `max_lost`, as each restart does.
-    num_starts = options.max_restarts + 1
-    retry_override = f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"
-    overrides = [retry_override, *(options.overrides or ())]
+    mode = RunMode(
+        dry_run=options.dry_run,
+        detach=options.detach,
+        controller=options.controller,
+        keep_old_inputs=options.keep_old_inputs,
+        use_new_inputs=options.use_new_inputs,
+    )
+    overrides = [*_limit_restarts(options.max_restarts), *(options.overrides or ())]
     typed_config = _build_config(words, options)
     # An empty --on-restart removes the arguments that the run has saved.
     drops_on_restart = options.on_restart is not None and not typed_config.on_restart
@@ -157,7 +166,11 @@ def submit(
         placement,
         line.flags,
         overrides,
-        again=options.again or smoke.smoke_test,  # a test has its own, stricter guard for checkpoints
+        repeat=RepeatOptions(
+            again=options.again or smoke.smoke_test,  # a test has its own, stricter guard for checkpoints
+            keeps_old=options.keep_old_inputs,
+            uses_new=options.use_new_inputs,
+        ),
         drops_on_restart=drops_on_restart,
     )
     if smoke.smoke_test:
@@ -166,7 +179,6 @@ def submit(
         CommandTest(placement, notifying, output, smoke.smoke_seconds).test_script(run)
         return
     script = build(ScriptConfig, run.recipe.jobs[0].config, JOB)  # with the options that the run has kept
-    mode = RunMode(dry_run=options.dry_run, detach=options.detach, controller=options.controller)
     if mode.dry_run:
         if not output.quiet:
             _announce_restarts(run, script, placement)
@@ -197,6 +209,14 @@ def submit(
         print_warning(f"error: {error}")
         raise typer.Exit(_read_exit_code(folder)) from None
     output.show({"run": run_dir, "output": output_file}, lambda: None, run_dir)
+
+
+def _limit_restarts(max_restarts: int | None) -> list[str]:
+    """Return the overrides for ``--max-restarts``, which also asks for one more try after an error."""
+    if max_restarts is None:
+        return []
+    num_starts = max_restarts + 1  # the first start counts towards `max_lost`, as each restart does
+    return [f"jobs.{JOB}.resources+={{max_lost: {num_starts}, max_attempts: {min(2, num_starts)}}}"]
 
 
 def _build_config(words: Sequence[str], options: _Options) -> ScriptConfig:

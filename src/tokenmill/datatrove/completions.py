@@ -2,15 +2,16 @@
 
 A completion is an empty file in the executor's logging folder that marks one rank as done. ``script_run``
 honours them exactly as datatrove does. It also stores ``tokenmill.json`` in that folder, with the digests of
-the pipelines that may have produced the completions, so that it can warn when the pipeline has changed.
+the pipelines that may have produced the completions, so that it can refuse a changed pipeline.
 """
 
 import contextlib
 import json
 from typing import Any
 
+from tokenmill.api.options import print_warning
 from tokenmill.datatrove.ranks import list_ranks
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputChangedError
 
 __all__: list[str] = []
 
@@ -67,15 +68,23 @@ class RankCompletions:
         remark = "" if self._recorded_digests else " by datatrove, whose pipeline cannot be compared"
         return f"skipped ranks: {self._num_skipped:,}, completed earlier{remark}"
 
-    def describe_change(self) -> str:
-        """Return a warning if a different pipeline may have completed the skipped ranks, otherwise ""."""
+    def check_pipeline(self, name: str, *, keeps_old: bool) -> None:
+        """Raise InputChangedError if another pipeline may have completed the skipped ranks.
+
+        With ``keeps_old``, only print a warning.
+        """
         has_changed = any(digest != self._digest for digest in self._recorded_digests)
         if not self._num_skipped or not has_changed:
-            return ""
-        return (
-            "the pipeline, or one that it depends on, has changed, and completed ranks keep their OLD "
-            f"results. To run them again, delete their outputs and {self._path}"
-        )
+            return
+        what = f"the pipeline of {name}, or one that it depends on, has changed since ranks were completed"
+        if not keeps_old:
+            raise InputChangedError(
+                what,
+                where=self._path,
+                fix="to run those ranks again, delete this folder and their outputs; to keep their results, "
+                'add --keep-old-inputs, or give the executor tokenmill={"keep_old_inputs": True}',
+            )
+        print_warning(f"warning: {what}, and --keep-old-inputs keeps their results")
 
     def record(self) -> None:
         """Add this pipeline's digest to ``tokenmill.json``, unless recorded pipelines did all the work."""

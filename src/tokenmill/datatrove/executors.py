@@ -10,7 +10,6 @@ their statistics. In this module, *executor* always means a datatrove executor.
 import atexit
 import contextlib
 import functools
-import inspect
 import os
 import shlex
 import sys
@@ -42,7 +41,7 @@ from tokenmill.datatrove.arguments import find_stock_class, is_for_slurm
 from tokenmill.datatrove.ranks import list_ranks, speed_up_package_checks
 from tokenmill.datatrove.script_run import ScriptOptions, ScriptRun, ScriptStage
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.executors.frozen.pickles import Digester, pickle_value
+from tokenmill.executors.frozen.pickles import Digester
 from tokenmill.run_folder.files.events import warn_once
 
 __all__: list[str] = []
@@ -80,7 +79,6 @@ class DatatroveScript:
     def run(self, executor: Any) -> Any:
         """Replace datatrove's ``run``: submit a SLURM executor, or run a local one and return its stats."""
         with self._turn:
-            _warn_of_patches()
             self._await_other_machines(executor)
             return self._add_and_start(executor)
 
@@ -234,29 +232,6 @@ def _find_outside_job(executor: Any) -> str:
     return "" if job_id == str(_ALL_COMPLETE) else job_id
 
 
-def _warn_of_patches() -> None:
-    """Warn about each part of datatrove that the script has patched, since workers do not run the script."""
-    modules = [module for name, module in list(sys.modules.items()) if name.startswith("datatrove.")]
-    classes: list[Any] = [
-        member for module in modules for member in vars(module).values() if inspect.isclass(member)
-    ]
-    for owner in classes + modules:
-        for name, value in list(vars(owner).items()):
-            function = value.__func__ if isinstance(value, staticmethod | classmethod) else value
-            if inspect.isfunction(function) and _is_users_module(str(function.__globals__.get("__name__"))):
-                warn_once(f"ranks do NOT see the script's patch of {owner.__name__}.{name}: use a subclass")
-
-
-@functools.cache
-def _is_users_module(name: str) -> bool:
-    """Return whether a module holds the user's own code, rather than datatrove or another library."""
-    if name == "__main__":
-        return True
-    if name.partition(".")[0] == "datatrove" or name not in sys.modules:
-        return False
-    return bool(pickle_value(sys.modules[name], name).code_names)
-
-
 def _refuse_other_datatrove() -> None:
     """Raise ``ConfigError`` if the script's import path selects a different datatrove than is loaded.
 
@@ -280,6 +255,7 @@ class ExecutorKeywords(PlacementKeywords, total=False):
     run_dir: PathLike
     notify: str | Sequence[str]
     stock: bool
+    keep_old_inputs: bool
     dry_run: bool
     quiet: bool
     trust_run: bool

@@ -32,6 +32,7 @@ from tokenmill.config.values import Place
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
+from tokenmill.datatrove.script_state import check_script_state
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_pickles, confirm_run
@@ -131,6 +132,9 @@ class ScriptRun:
         stage = ScriptStage(
             name=name, executor=executor, digest=digest, completions=RankCompletions(executor, digest)
         )
+        stage.completions.check_pipeline(name, keeps_old=self.options.manner.keep_old_inputs)
+        if stage.completions.remaining:
+            check_script_state(executor.pipeline, where)
         config = self._build_config(stage, done_by_folder)
         if config is not None:
             self._build_jobs(stage, config, self._list_awaited_jobs(executor, parent), outside_job)
@@ -138,8 +142,6 @@ class ScriptRun:
         if not self.options.output.quiet:
             lines = [line for line in self._describe(stage) if line]
             print_warning("\n  ".join(lines))
-        if change := stage.completions.describe_change():
-            print_warning(f"warning: {name}: {change}")
         self.stages.append(stage)
         return stage
 

@@ -41,7 +41,7 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
             script = finder.inspect_script(job)
             digests: Mapping[str, str] = script.digests
             # An unfinished script resumes by itself.
-            changed_files = script.list_changes() if folder.done() else []
+            changed_files = script.list_changes() + script.list_doubtful_configs() if folder.done() else []
         else:
             digests = _select_code(modules.digests(job, recipe.jobs))
             if not digests:

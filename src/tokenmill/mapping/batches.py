@@ -16,7 +16,7 @@ import logging
 import os
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from tokenmill import storage
@@ -65,13 +65,16 @@ class MapConfig:
         return range(batch * self.batch_size, min(self.num_items, (batch + 1) * self.batch_size))
 
 
-def write_function(run_url: str, config: MapConfig, data: bytes, module_places: Sequence[str]) -> None:
-    """Store the pickled function, with the caller's Python version, folders and log level."""
+def write_function(
+    run_url: str, config: MapConfig, data: bytes, module_places: Sequence[str], variables: Mapping[str, str]
+) -> None:
+    """Store the pickled function, with the caller's Python version, folders, log level and ``variables``."""
     header = {
         "format": FORMAT,
         "python": sys.implementation.cache_tag,
         "working_dir": os.getcwd(),
         "log_level": logging.root.level if logging.root.handlers else None,
+        "variables": list(variables.items()),
         "module_folders": sorted({os.path.dirname(module_path) for module_path in module_places}),
     }
     storage.write_atomic(_function_url(run_url, config), json.dumps(header).encode() + b"\n" + data)
@@ -108,7 +111,14 @@ def read_function(run_url: str, config: MapConfig) -> ChildSetup:
             got=sys.implementation.cache_tag,
             fix="call map with the site's `python`, or inside its container",
         )
-    return ChildSetup(data, header["working_dir"], header["module_folders"], run_url, header.get("log_level"))
+    return ChildSetup(
+        function=data,
+        working_dir=header["working_dir"],
+        module_folders=header["module_folders"],
+        run_url=run_url,
+        log_level=header.get("log_level"),
+        variables=header.get("variables", ()),
+    )
 
 
 def write_items(

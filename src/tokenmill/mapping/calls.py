@@ -7,6 +7,7 @@ comes before that item's outcome. This module imports little, because a new chil
 crash.
 """
 
+import atexit
 import contextlib
 import faulthandler
 import gc
@@ -17,12 +18,16 @@ import pickle
 import resource
 import signal
 import sys
+import tempfile
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, BinaryIO, NamedTuple
 
+from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.base import system
+from tokenmill.base.environment import set_variables, variables
 from tokenmill.errors import ItemError
+from tokenmill.mapping.item_files import FileWatch, list_item_paths
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch
 from tokenmill.mapping.submitit.items import ItemJobs
@@ -46,6 +51,8 @@ class ChildSetup(NamedTuple):
     run_url: str
     log_level: int | None = None
     """The level of the caller's root logger, if the caller has set up logging."""
+    variables: Sequence[Sequence[str]] = ()
+    """The names and values of the variables that the function reads, and that tasks do not inherit."""
     notice: int = 0
     """The signal that the function gets before the job's time limit, or 0 for none."""
 
@@ -91,9 +98,13 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
+            paths = list_item_paths(function, items[position])
+            files = FileWatch(paths) if paths.own or paths.shared else None
             record = _call(jobs.enter(name, position), items[position], position, codec)
             # Undo any chdir, so that an item's working folder does not depend on the items before it.
             os.fchdir(working_dir)
+            if files and record.kind == RecordKind.RESULT:
+                record = record._replace(data=files.attach_versions(record.data))
             signals, should_end = watch.take()
             if signals:
                 _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))
@@ -124,16 +135,11 @@ def _peak_bytes() -> int:
 def _load(setup: ChildSetup) -> tuple[Callable[[Any], object], Codec]:
     """Restore the caller's module path and working folder, and unpickle the function."""
     _setups.append(setup)
+    show_one_task()  # a pool has done so already, but the ranks of the executor `mpi` have not
     sys.path += [folder for folder in setup.module_folders if folder not in sys.path]
-    try:
-        os.chdir(setup.working_dir)
-    except OSError as error:
-        print(
-            "warning: cannot enter the caller's working folder, so paths are relative to "
-            f"{os.getcwd()}: "
-            f"{error}",
-            file=sys.stderr,
-        )
+    inherited = variables()  # the site's setup may have set some, and knows the node better
+    set_variables({name: value for name, value in setup.variables if name not in inherited})
+    _enter_folder(setup.working_dir)
     function, definitions = pickle.loads(setup.function)  # noqa: S301 - the run is trusted
     # Set up logging after unpickling, so that a call of basicConfig in the user's modules takes precedence.
     if setup.log_level is not None:
@@ -142,6 +148,24 @@ def _load(setup: ChildSetup) -> tuple[Callable[[Any], object], Codec]:
         if value.__module__ == "__main__":  # pickle, and so multiprocessing, looks for it in that module
             setattr(sys.modules["__main__"], value.__qualname__, value)
     return function, Codec(definitions)
+
+
+def _enter_folder(path: str) -> None:
+    """Enter the caller's working folder, or an empty and read-only folder if this node lacks that one.
+
+    A function that uses a relative path then fails, and does not read or write a file of another folder.
+    """
+    try:
+        os.chdir(path)
+    except OSError as error:
+        print(
+            f"this node cannot enter the caller's working folder, so relative paths fail: {error}",
+            file=sys.stderr,
+        )
+        empty = tempfile.TemporaryDirectory(prefix="no-working-folder-")
+        atexit.register(empty.cleanup)
+        os.chmod(empty.name, 0o500)
+        os.chdir(empty.name)
 
 
 def _call(function: Callable[[Any], object], item: object, position: int, codec: Codec) -> ItemRecord:

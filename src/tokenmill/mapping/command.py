@@ -20,6 +20,7 @@ from tokenmill import storage
 from tokenmill.base.environment import variables
 from tokenmill.errors import FormatError, ItemError
 from tokenmill.mapping.calls import current_run_url, list_stop_signals
+from tokenmill.mapping.item_files import ItemPaths
 from tokenmill.mapping.live_output import LiveOutput
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.shell_process import run_script
@@ -29,6 +30,8 @@ __all__: list[str] = []
 
 WORD_MARK = re.compile(r"\{(TOKENMILL_WORD_\d+)\}")
 """Matches the marker that takes the place of a placeholder in ``ShellCommand.other_words``."""
+_NODE_FOLDERS = ("/usr/", "/bin/", "/sbin/", "/etc/", "/opt/", "/sys/")
+"""Folders whose files may differ from node to node, and so are not compared if a command names them."""
 _MAX_INLINE_BYTES = 1 << 15  # more stdout goes to a file, since a whole batch's results are held in memory
 _TAIL_BYTES = 2000  # of stderr and stdout that the error of a failed command quotes
 _MAX_SHOWN_CHARACTERS = 200
@@ -50,7 +53,7 @@ class CommandResult(NamedTuple):
     ended: float
     """The Unix time at which the command ended."""
     stamps: dict[str, tuple[int, int]]
-    """The size and modification time of the files that the command or the item names, after it ended."""
+    """The size and modification time of the command's files. Only results of releases up to 0.8 have any."""
 
     def read_stdout(self, run_url: str) -> Iterator[bytes]:
         """Yield the command's stdout in blocks.
@@ -86,10 +89,7 @@ class ShellCommand:
     scripts: dict[str, str]
     """The SHA-256 of each script that the command names, by path."""
     other_words: tuple[str, ...]
-    """The words of the command that may be paths.
-
-    They may name inputs or outputs, so a changed file among them causes only a warning.
-    """
+    """The words of the command that may be paths of inputs or outputs."""
     variables: dict[str, str]
     needed_variables: tuple[str, ...]
     """Names of the secret variables that the caller had set. Their values must come from the node."""
@@ -101,8 +101,7 @@ class ShellCommand:
             ItemError: the command failed, or cannot run on this node.
         """
         # The script reads each placeholder's value from an environment variable.
-        words = {name: placeholder.select(item) for name, placeholder in self.template.placeholders.items()}
-        environment = variables() | self.variables | words
+        environment = variables() | self.variables | self._fill_placeholders(item)
         self._check_node(environment)
 
         with _Capture() as capture:
@@ -119,9 +118,22 @@ class ShellCommand:
             raise ItemError(f"{describe_exit(exit_code)} from {shown.decode()}", got=capture.describe())
 
         sha256 = capture.file.sha256 if capture.file else ""
-        paths = [WORD_MARK.sub(lambda mark: words.get(mark[1], ""), word) for word in self.other_words]
-        stamps = read_stamps([*paths, *words.values()])
-        return bytes(capture.stdout), capture.path, sha256, bool(capture.stderr), time.time(), stamps
+        return bytes(capture.stdout), capture.path, sha256, bool(capture.stderr), time.time(), {}
+
+    def list_item_paths(self, item: Sequence[str]) -> ItemPaths:
+        """Return the words of an item's command that may be paths of files, other than its scripts."""
+        values = self._fill_placeholders(item)
+        own = list(values.values())
+        shared = []
+        for word in self.other_words:
+            if WORD_MARK.search(word):
+                own.append(WORD_MARK.sub(lambda mark: values.get(mark[1], ""), word))
+            elif word not in self.scripts and not word.startswith(_NODE_FOLDERS):
+                shared.append(word)
+        return ItemPaths(list(dict.fromkeys(own)), shared)
+
+    def _fill_placeholders(self, item: Sequence[str]) -> dict[str, str]:
+        return {name: placeholder.select(item) for name, placeholder in self.template.placeholders.items()}
 
     def _check_node(self, environment: dict[str, str]) -> None:
         """Raise ItemError if this node lacks the folder or a secret, or if a script has changed."""
@@ -133,7 +145,7 @@ class ShellCommand:
         for name in self.needed_variables:
             if name not in environment:
                 raise ItemError(f"${name} is not set in the task; add it to `secrets` in the site's file")
-        for path, stamp in read_stamps(self.scripts).items():
+        for path, stamp in _read_stamps(self.scripts).items():
             if _hash_script(os.path.abspath(path), stamp) != self.scripts[path]:
                 raise ItemError(f"the script {path!r} has changed since the map started")
 
@@ -144,7 +156,7 @@ def _hash_script(path: str, stamp: tuple[int, int]) -> str:
     return storage.sha256_of(path)
 
 
-def read_stamps(words: Iterable[str]) -> dict[str, tuple[int, int]]:
+def _read_stamps(words: Iterable[str]) -> dict[str, tuple[int, int]]:
     """Return the size and modification time of each word that names a file."""
     stamps = {}
     for word in filter(os.path.isfile, set(words)):

@@ -1,6 +1,6 @@
 """Restarts of a submitted script: counting them, limiting them, and adding the arguments to resume.
 
-A script is started again after a time limit, a preemption or a failure. ``mapping.script`` then appends the
+A script is started again after a time limit, a preemption or a lost node. ``mapping.script`` then appends the
 arguments of ``--on-restart`` to its command. ``tokenmill submit`` checks in advance that a shell wrapper
 would pass those arguments on.
 """

@@ -52,26 +52,25 @@ class MapJob:
         shards = range(self.config.num_batches)
         return {shard for shard in shards if any(index != UNWANTED for index in self.list_indices(shard))}
 
-    def read_kinds(self, on_damage: Callable[[TokenmillError], None]) -> dict[int, int]:
-        """Return the ``RecordKind`` of each of the call's items that has an outcome in this job, by index.
+    def read_outcomes(
+        self, on_damage: Callable[[TokenmillError], None] | None = None
+    ) -> Iterator[tuple[int, ItemRecord]]:
+        """Yield the index and the outcome of each of the call's items that has an outcome in this job.
 
-        ``on_damage`` is called for each shard whose files cannot be read.
+        Shards whose files cannot be read are skipped, and ``on_damage`` is called for each of them.
         """
         files = list_outcome_files(self.folder)
-        kinds = {}
         for shard in self.find_wanted_shards() & files.keys():
-            indices = self.list_indices(shard)
             try:
-                kinds.update(
-                    {
-                        indices[position]: record.kind
-                        for position, record in load_outcomes(files[shard]).items()
-                    }
-                )
+                outcomes = load_outcomes(files[shard])
             except (FormatError, InputError) as error:
-                on_damage(error)
-        kinds.pop(UNWANTED, None)
-        return kinds
+                if on_damage:
+                    on_damage(error)
+                continue
+            indices = self.list_indices(shard)
+            for position, record in outcomes.items():
+                if indices[position] != UNWANTED:
+                    yield indices[position], record
 
 
 def list_keys(digests: bytes) -> list[bytes]:
@@ -112,6 +111,17 @@ def list_jobs(run_url: str, call: MapConfig, item_digests: bytes) -> list[MapJob
     return sorted(jobs, key=lambda job: job.config.digest != call.digest)
 
 
+def read_stored_keys(run_url: str, function_digest: str) -> set[bytes]:
+    """Return the keys of the items of all jobs of a function."""
+    keys = set()
+    for folder in list_job_folders(run_url) if is_run(run_url) else []:
+        with skip_if_damaged(folder.url):
+            if folder.job.config.get("function_digest") == function_digest:
+                config = yaml_values.build(MapConfig, folder.job.config, folder.url)
+                keys.update(list_keys(read_part(run_url, config, config.num_batches)))
+    return keys
+
+
 def _index_items(item_digests: bytes) -> dict[bytes, int]:
     """Return the position of each item of a call, by the item's key."""
     return {key: index for index, key in enumerate(list_keys(item_digests))}
@@ -131,7 +141,7 @@ def read_records(jobs: Sequence[MapJob], num_items: int) -> Iterator[ItemRecord 
     return _merge_records(jobs, num_items)
 
 
-def _list_trusted_files(job: MapJob) -> dict[int, list[str]]:
+def list_trusted_files(job: MapJob) -> dict[int, list[str]]:
     """Return a job's outcome files by shard, after confirming that they may be unpickled."""
     files = list_outcome_files(job.folder)
     confirm_pickles(job.folder.run_url, itertools.chain(*files.values()))
@@ -139,7 +149,7 @@ def _list_trusted_files(job: MapJob) -> dict[int, list[str]]:
 
 
 def _read_in_order(job: MapJob) -> Iterator[ItemRecord | None]:
-    files = _list_trusted_files(job)
+    files = list_trusted_files(job)
     for shard in range(job.config.num_batches):
         outcomes = load_outcomes(files.get(shard, ()))
         yield from map(outcomes.get, range(len(job.config.indices(shard))))
@@ -177,7 +187,7 @@ def _group_shards_by_first_index(jobs: Sequence[MapJob]) -> dict[int, list[_Stor
         shards = job.find_wanted_shards()
         if not shards:
             continue
-        files = _list_trusted_files(job)
+        files = list_trusted_files(job)
         # Any result beats all other outcomes. Among those, a job of the current recipe wins, because it was
         # given the item last.
         other_priority = len(jobs) if job.is_current else len(jobs) + 1

@@ -88,7 +88,10 @@ class ScriptConfig:
     repetition: int = 0
     """Change this number to run a command again that has already finished."""
     on_restart: tuple[str, ...] = added((), compare=False)
-    """Arguments that are appended to the command at every start but the first, such as [--resume]."""
+    """Arguments that are appended to the command at every start but the first, such as [--resume].
+
+    Without them, the command gets no second try after its own error, unless ``max_attempts`` is set.
+    """
     checkpoint: str = added("", compare=False)
     """A path or a glob for the script's checkpoint.
 
@@ -200,8 +203,8 @@ def _choose_restart_arguments(config: ScriptConfig, task: Task) -> list[str]:
         return list(config.on_restart)
     path = find_checkpoint(config.checkpoint, config.working_dir)
     if not path:
-        task.log.warning(
-            "nothing matches --checkpoint %s, so the --on-restart arguments are omitted", config.checkpoint
+        task.warn(
+            f"nothing matches --checkpoint {config.checkpoint}, so the --on-restart arguments are omitted"
         )
         return []
     return fill_arguments(config.on_restart, path)

@@ -1,9 +1,8 @@
 """Detects changes that may affect a map's results but are not covered by its digests.
 
-These *surroundings* are the working folder, package versions, environment variables, and the files that the
-items or the user's modules name. ``tokenmill.map`` records them in the run folder, and warns if they have
-changed when it reuses results. Running all items again after every upgrade or copy of a file would waste
-work, so the user decides.
+These *surroundings* are the working folder, package versions, environment variables, and the data files that
+the user's modules name. ``tokenmill.map`` records them in the run folder, and ``api.map_changes`` compares
+them before results are reused. Many such changes leave the results as they are, so the user decides.
 """
 
 import contextlib
@@ -12,37 +11,129 @@ import os
 import re
 import types
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from tokenmill import storage
 from tokenmill.executors.frozen.packages import installed_versions
-from tokenmill.mapping.batches import FORMAT, MapConfig
+from tokenmill.mapping.batches import FORMAT
 from tokenmill.mapping.command_context import NODE_VARIABLE
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
 
-_MAX_PROBES = 100
 _READ_VARIABLE = re.compile(rb"""\b(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Surroundings:
-    """The recorded surroundings of all calls of ``tokenmill.map`` with one function."""
+class Surroundings:
+    """The surroundings of one call of a map."""
+
+    working_dir: str
+    packages: Mapping[str, str]
+    variables: Mapping[str, int]
+    """The checksum of each environment variable that the user's code names."""
+    data_files: Mapping[str, str]
+    """The checksum of each data file that the user's modules name."""
+
+
+def read_surroundings(variables: Mapping[str, str], data_files: Sequence[str]) -> Surroundings:
+    """Return the current surroundings, given the values that tasks get for the variables."""
+    # Sixteen bits show a change, but do not reveal a secret that has an innocent name.
+    public = {name: value for name, value in variables.items() if not secret_values({name: value})}
+    return Surroundings(
+        working_dir=os.getcwd(),
+        packages=installed_versions(),
+        variables={name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()},
+        data_files={path: storage.sha256_of(path) for path in data_files},
+    )
+
+
+@dataclass(kw_only=True)
+class SurroundingsRecord:
+    """The recorded surroundings of all calls of one function, as stored in ``pickles/DIGEST.json``."""
 
     format: int = FORMAT
     working_dir: str
     packages: dict[str, str]
-    files: dict[str, list[int]]
-    """The size and modification time of each item that is a file."""
+    files: dict[str, list[int]] = field(default_factory=dict)
+    """The size and modification time of each item that is a file. Only releases up to 0.8 added to it."""
     variables: dict[str, list[dict[str, int]]] = field(default_factory=dict)
-    """For each map's digest, the checksums of the environment variables at each call that ran items."""
+    """For each job's digest, the checksums of the environment variables at each call that ran items."""
     data_files: dict[str, str] = field(default_factory=dict)
     """The checksum, at the first call, of each data file that the user's modules name."""
+    generation: int = 0
+    """Number of times that all items were run again because the surroundings had changed."""
+
+    def list_changes(
+        self, now: Surroundings, job_digests: Iterable[str], find_time: Callable[[], float], run_url: str
+    ) -> list[str]:
+        """Describe what has changed since some jobs computed their results, one text per change.
+
+        ``find_time`` returns the Unix time of the last of those results.
+        """
+        changes = []
+        if self._has_other_folder(now.working_dir, run_url):
+            changes.append(f"the working folder was {self.working_dir}")
+        calls = [call for digest in job_digests for call in self.variables.get(digest, ())]
+        names = {name for call in calls for name, _ in call.items() ^ now.variables.items()}
+        changes += [f"${name} had a different value" for name in sorted(names)]
+        for path, checksum in now.data_files.items():
+            # A file that changed before the last result may be a cache that the function writes.
+            if checksum != self.data_files.get(path, checksum) and os.path.getmtime(path) > find_time():
+                changes.append(f"the file {path!r} has changed")
+        return changes
+
+    def _has_other_folder(self, working_dir: str, run_url: str) -> bool:
+        """Return whether the map is called from another folder, and its project was not moved or copied."""
+        if working_dir == self.working_dir or not os.path.isdir(self.working_dir):
+            return False
+        run_path = Path(run_url)
+        return run_path.is_relative_to(self.working_dir) or not run_path.is_relative_to(working_dir)
+
+    def list_package_changes(self, now: Surroundings) -> list[str]:
+        """Describe each package whose version differs from that at the first call."""
+        return [
+            f"{name} was {version}, is {now.packages[name]}"
+            for name, version in self.packages.items()
+            if now.packages.get(name, version) != version
+        ]
+
+    def forget_data_files(self) -> None:
+        """Drop the checksums of the data files, since the call reuses no result that depends on them."""
+        self.data_files = {}
+
+    def start_generation(self, now: Surroundings) -> None:
+        """Begin again with the current surroundings, under which no item has a result."""
+        self.generation += 1
+        self.working_dir = now.working_dir
+        self.packages = dict(now.packages)
+        self.forget_data_files()
+
+    def add_call(self, now: Surroundings, job_digest: str, *, has_results: bool) -> None:
+        """Note that a job is about to run items in the current surroundings."""
+        earlier = self.variables.get(job_digest, []) if has_results else []
+        self.variables[job_digest] = earlier if now.variables in earlier else [*earlier, dict(now.variables)]
+        self.data_files = {**now.data_files, **self.data_files}
+
+    def save(self, run_url: str, function_digest: str) -> None:
+        """Write the record to the run folder."""
+        data = json.dumps(vars(self)).encode()  # json.dumps also escapes file names that are not UTF-8
+        storage.write_atomic(_record_url(run_url, function_digest), data)
+
+
+def read_record(run_url: str, function_digest: str, now: Surroundings) -> SurroundingsRecord:
+    """Read the recorded surroundings of a function, or begin a record with the current ones."""
+    url = _record_url(run_url, function_digest)
+    if storage.exists(url):
+        return SurroundingsRecord(**storage.read_json(url))
+    return SurroundingsRecord(working_dir=now.working_dir, packages=dict(now.packages))
+
+
+def _record_url(run_url: str, function_digest: str) -> str:
+    return storage.join(run_url, PICKLES, f"{function_digest}.json")
 
 
 def find_variable_names(code_objects: Iterable[types.CodeType], files: Iterable[str]) -> set[str]:
@@ -56,92 +147,3 @@ def find_variable_names(code_objects: Iterable[types.CodeType], files: Iterable[
         with contextlib.suppress(OSError):
             names.update(name.decode() for name in _READ_VARIABLE.findall(Path(path).read_bytes()))
     return {name for name in names if not NODE_VARIABLE.fullmatch(name)}
-
-
-def compare_surroundings(
-    run_url: str,
-    config: MapConfig,
-    items: Sequence[Any],
-    done: Sequence[int],
-    variables: Mapping[str, str],
-    *,
-    data_files: Sequence[str],
-    may_write: bool,
-) -> list[str]:
-    """Describe what has changed since the items with the indices ``done`` ran, one text per change.
-
-    With ``may_write``, also update the record with the state of the items that are about to run.
-    """
-    url = storage.join(run_url, PICKLES, f"{config.function_digest}.json")
-    now = _Surroundings(working_dir=os.getcwd(), packages=installed_versions(), files=_stamp_files(items))
-    recorded = _Surroundings(**storage.read_json(url)) if storage.exists(url) else now
-
-    # The size and modification time that the files of the finished items had when those items ran.
-    paths = _select_paths([items[index] for index in done]) if recorded.files else ()
-    done_stamps = {path: recorded.files[path] for path in paths if path in recorded.files}
-
-    # Compare the environment variables with those of every earlier call. Record them if items will run.
-    checksums = _checksum_variables(variables)
-    calls = [call for map_calls in recorded.variables.values() for call in map_calls]
-    changed_variables = {name for call in calls for name, _ in call.items() ^ checksums.items()}
-    if len(done) < len(items):
-        earlier = recorded.variables.get(config.digest, []) if done else []
-        recorded.variables[config.digest] = earlier if checksums in earlier else [*earlier, checksums]
-
-    data_checksums = {path: storage.sha256_of(path) for path in data_files}
-    # Keep the old checksums while results that depend on them are reused. Otherwise record the new ones.
-    if done:
-        recorded.data_files.update(data_checksums | recorded.data_files)
-    else:
-        recorded.data_files.update(data_checksums)
-    if may_write:
-        recorded.files.update(now.files | done_stamps)
-        storage.write_atomic(url, json.dumps(vars(recorded)).encode())  # file names need not be UTF-8
-
-    # Describe the changes. They matter only if results are reused.
-    changes = []
-    if recorded.working_dir != now.working_dir:
-        changes.append(f"the working folder was {recorded.working_dir}")
-    changes += [f"${name} had a different value" for name in sorted(changed_variables)]
-    changes += [
-        f"the file {path!r} has changed"
-        for path, stamp in done_stamps.items()
-        if now.files.get(path, stamp) != stamp
-    ]
-    changes += [
-        f"the file {path!r} has changed"
-        for path, checksum in data_checksums.items()
-        if checksum != recorded.data_files[path]
-    ]
-    changes += [
-        f"the package {name} was {version}, is {now.packages[name]}"
-        for name, version in recorded.packages.items()
-        if now.packages.get(name, version) != version
-    ]
-    return changes if done else []
-
-
-def _checksum_variables(variables: Mapping[str, str]) -> dict[str, int]:
-    """Return a 16-bit checksum of each variable that is not a known secret.
-
-    Sixteen bits show a change, but do not reveal a secret that has an innocent name.
-    """
-    public = {name: value for name, value in variables.items() if not secret_values({name: value})}
-    return {name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()}
-
-
-def _select_paths(items: Sequence[Any]) -> Iterator[str]:
-    """Yield the items that could be paths, as strings."""
-    return (str(item) for item in items if isinstance(item, str | os.PathLike))
-
-
-def _stamp_files(items: Sequence[Any]) -> dict[str, list[int]]:
-    """Return the size and modification time of each item that is the path of a file."""
-    if not any(map(os.path.isfile, _select_paths(items[:_MAX_PROBES]))):
-        return {}  # the first items are not files, so avoid a request to the file server for every item
-    stamps = {}
-    for path in _select_paths(items):
-        with contextlib.suppress(OSError, ValueError):
-            status = os.stat(path)
-            stamps[path] = [status.st_size, status.st_mtime_ns]
-    return stamps

@@ -141,6 +141,42 @@ def test_editing_a_file_that_a_script_job_uses_is_detected_as_a_code_change(
     assert name in executions.history.recorded
 
 
+@pytest.mark.parametrize(
+    ("name", "after_job", "during_job"),
+    [
+        ("conf/optimizer/adam.yaml", "change", "doubtful"),
+        ("configs/logs/a.json", "change", "doubtful"),
+        ("config.yaml", "change", "doubtful"),
+        ("experiments/small.yaml", "doubtful", "doubtful"),
+        ("model.json", "doubtful", ""),
+        ("scores_1.json", "", ""),
+        ("seed1/config.yaml", "", ""),
+        ("lightning_logs/version_0/hparams.yaml", "", ""),
+        ("outputs/a/conf/adam.yaml", "", ""),
+        ("best/adapter_config.json", "", ""),
+    ],
+)
+def test_edit_of_a_config_that_the_command_does_not_name_is_told_from_an_output(
+    executions, name, after_job, during_job
+):
+    def judge():
+        code = executions.inspect()
+        return "".join(
+            ["change"] * len(code.list_changes()) + ["doubtful"] * len(code.list_doubtful_configs())
+        )
+
+    write("util.py", "open(f'{folder}/config.yaml', 'w')")
+    write("best/model.safetensors")
+    write(name, "1")
+    executions.run()
+    write(name, "1")
+    assert judge() == ""
+    write(name, "2")
+    assert judge() == after_job
+    executions.run(written={name: "3"})
+    assert judge() == during_job
+
+
 def test_package_outside_the_project_is_tracked_if_imported_or_named_in_a_config(executions, monkeypatch):
     names = ["../libs/imported/part.py", "../libs/named/net.py", "../libs/unused/net.py"]
     for name in names:
@@ -359,27 +395,30 @@ def test_queued_job_runs_the_frozen_version_of_a_dynamically_imported_module(lay
 
 
 @pytest.mark.not_quick
-def test_job_warns_when_it_mixes_frozen_modules_with_a_newly_added_module():
+def test_job_fails_when_it_would_mix_frozen_modules_with_a_newly_added_module():
     start = queue("python train.py added")
     write("added.py", "WORD = 'newer'")
     assert start().stderr == ""
     write("util.py", "WORD = 'newer'")
     done = start()
-    assert done.stdout == "old newer\n"
-    assert f"MIXES old and new code. {os.path.abspath('added.py')} is not frozen" in done.stderr
+    assert (done.returncode, done.stdout) == (1, "")
+    assert f"would mix old and new code. {os.path.abspath('added.py')} is not frozen" in done.stderr
 
 
 @pytest.mark.not_quick
-def test_job_warns_when_its_script_execs_a_file_edited_after_submission():
+def test_job_fails_when_its_script_execs_an_edited_file_beside_the_frozen_copy_of_another():
     write("train.py", "exec(open('util.py').read())")
     start = queue("python train.py")
-    assert start().stderr == ""
     write("util.py", "WORD = 'newer'")
-    assert "may MIX old and new code" in start().stderr
+    assert start().stderr == ""
+    write("models/net.py", "WORD = 'newer'")
+    done = start()
+    assert done.returncode == 1
+    assert "would mix old and new code" in done.stderr
 
 
 @pytest.mark.not_quick
-def test_job_warns_when_it_imports_the_frozen_copy_of_a_module_it_just_generated():
+def test_job_fails_when_it_imports_the_frozen_copy_of_a_module_it_just_generated():
     # The pause lets the file system's coarse clock pass the start of the process.
     write("train.py", "import time; time.sleep(0.05); open('util.py', 'w').close(); import util")
     assert "If your script generates this file" in queue("python train.py")().stderr
@@ -387,14 +426,16 @@ def test_job_warns_when_it_imports_the_frozen_copy_of_a_module_it_just_generated
 
 @pytest.mark.not_quick
 def test_submit_reruns_after_a_code_edit_but_not_because_of_its_own_outputs():
-    def submit():
-        words = ["submit", "--executor", "local", "--", "bash", "go.sh", "--config", "x.yaml"]
+    def submit(*flags, code=0):
+        words = ["submit", "--executor", "local", *flags, "--", "bash", "go.sh", "--config", "x.yaml"]
         result = CliRunner().invoke(app, words)
-        assert result.exit_code == 0, result.stderr
+        assert result.exit_code == code, result.stderr
         return result
 
     # The script writes Python and JSON files. They do not make a second submission run.
     write("x.yaml", "width: 1")
+    write("conf/model/small.yaml", "depth: 1")
+    write("model.json", "1")
     write(
         "go.sh", "mkdir -p out; cp -p *.py out; echo $$ | tee result.json >pid.py; python train.py models.net"
     )
@@ -404,10 +445,17 @@ def test_submit_reruns_after_a_code_edit_but_not_because_of_its_own_outputs():
     # Editing a module and a config makes the command run once more.
     write("models/net.py", "WORD = 'newer'")
     write("x.yaml", "width: 2")
+    write("conf/model/small.yaml", "depth: 2")
     result = submit()
     assert result.stdout == "old newer\n"
-    assert "has changed: models/net.py; x.yaml\n" in result.stderr
+    assert "has changed: conf/model/small.yaml; models/net.py; x.yaml\n" in result.stderr
     assert "NOTHING RUNS" in submit().stderr
+
+    # For a file that may be a config or another run's output, the user decides.
+    write("model.json", "2")
+    assert "model.json" in submit(code=1).stderr
+    assert "NOTHING RUNS" in submit("--keep-old-inputs").stderr
+    assert submit("--use-new-inputs").stdout == "old newer\n"
 
 
 @pytest.mark.not_quick
@@ -426,7 +474,7 @@ def test_submit_reports_outputs_overwritten_by_another_run_without_rerunning(cap
     messages = submit("1") + caplog.text
     assert Path("results.json").read_text() == "2\n"
     assert "dump.py; out/config.py; results.json. If the command needs one of them, add --again" in messages
-    assert "its code has changed" not in messages
+    assert "runs again" not in messages
 
 
 @pytest.mark.not_quick

@@ -21,7 +21,7 @@ import yaml
 from tokenmill import recipes, storage
 from tokenmill.api.arguments import build_overrides, called_from_python
 from tokenmill.api.driving import RunMode
-from tokenmill.api.flags import read_keyword_flags
+from tokenmill.api.flags import ImpliedFlag, read_keyword_flags
 from tokenmill.api.mapping import MapOptions, load_map, start_map
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
@@ -52,7 +52,10 @@ def start_group(group: CallGroup, code_names: Sequence[str]) -> None:
     placement = PlacementOptions(
         site=_save_site(site, group.run_dir), dependency=group.run_dependency or None, **request.placement
     )
-    flags = read_keyword_flags(_build_resources(group))
+    flags = [
+        ImpliedFlag(flag.name, flag.words, flag.python_value)
+        for flag in read_keyword_flags(_build_resources(group))
+    ]
     settings = CallSettings(
         folder=group.folder,
         module_folders=[os.getcwd(), *(path for path in sys.path if "/lib/python3" not in path)],

@@ -1,82 +1,263 @@
-"""Find module variables that the user has changed at run time, which tasks will not see.
+"""Refuse a function that depends on state of the calling process which its tasks would not have.
 
 A task imports the user's modules afresh, so an assignment such as ``settings.LIMIT = 5`` in the calling
-script is lost. ``tokenmill.map`` uses this module to detect that. Importing a module again could take minutes
-or have side effects, so the current values are only compared with the literals in the module's source.
+script is lost, and every task starts a seeded random generator from the same state. Importing a module again
+to compare it could take minutes or have side effects, so only the modules' source is read. Code is followed
+by name: a function that mentions ``load`` is taken to reach every function and class called ``load``.
 """
 
 import ast
 import contextlib
+import dis
+import inspect
+import itertools
 import sys
+import types
 import warnings
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+
+from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.pickles import Digester, is_generator
 
 __all__: list[str] = []
 
-_PLAIN = (str, bytes, int, float, tuple, list, dict, set, Path, type(None))
+_MUTATORS = frozenset(
+    {"add", "append", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "sort", "update"}
+)
+_SEEDING_METHODS = frozenset({"seed", "manual_seed", "setstate", "set_state"})
+_SEEDING_FUNCTIONS = frozenset({"seed_everything", "set_seed"})
+_GENERATOR_CLASSES = frozenset({"Random", "RandomState", "default_rng"})
+_ANY_MODULE = ""
+_Write = tuple[str, str]
+"""The module and the name of a variable that some code changes. The module may be ``_ANY_MODULE``."""
 
 
-def find_reassigned(places: Sequence[str]) -> list[str]:
-    """Return the dotted names of module variables whose value differs from the literal in the source.
+class ModuleState:
+    """The variables of the user's modules, and the use that a pickled function makes of them.
 
-    ``places`` has the file or folder of each top-level module to check.
+    Args:
+        digester: has digested the function.
+        places: the file or folder of each top-level module that the function needs.
     """
-    top_level_names = {Path(place).stem for place in places}
-    found = []
-    for module in sorted(name for name in list(sys.modules) if name.partition(".")[0] in top_level_names):
-        variables = getattr(sys.modules[module], "__dict__", {})
-        for name, literal in _read_literals(variables.get("__file__") or ""):
-            if _differs(variables.get(name, literal), literal):
-                found.append(f"{module}.{name}")
-    return found
+
+    def __init__(self, digester: Digester, places: Sequence[str]) -> None:
+        self._digester = digester
+        top_level_names = {Path(place).stem for place in places}
+        names = sorted(name for name in list(sys.modules) if name.partition(".")[0] in top_level_names)
+        self._bodies = {name: _parse_module(name) for name in names}
+        self._definitions: dict[str, list[tuple[str, ast.AST]]] = {}
+        for module, body in self._bodies.items():
+            for node in _walk(body):
+                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+                    self._definitions.setdefault(node.name, []).append((module, node))
+        first_names = {
+            name for code in digester.code_objects for name in (*code.co_names, *_list_strings(code))
+        }
+        for module, qualified_name in digester.imported:
+            if module in self._bodies:
+                first_names.update(qualified_name.split("."))
+        self._used_names, self._writes = self._follow(first_names)
+        self._reseeded = set(self._list_reseeded())
+
+    def refuse_lost_assignments(self, where: str) -> None:
+        """Raise ConfigError if the function reads a module variable that was changed after the import."""
+        if not self._bodies:
+            return
+        assigned_by_function = {
+            instruction.argval
+            for code in self._digester.code_objects
+            for instruction in dis.get_instructions(code)
+            if instruction.opname == "STORE_ATTR"
+        }
+        lost = [
+            f"{module}.{name}"
+            for module, name in self._list_changed_variables()
+            if name in self._used_names and name not in assigned_by_function
+        ]
+        if lost:
+            raise ConfigError(
+                "tasks import your modules again, so they would not get this process's value of "
+                + ", ".join(lost),
+                where=where,
+                fix="assign the value inside the function, or pass it as an argument with functools.partial",
+            )
+
+    def refuse_shared_generators(self, where: str) -> None:
+        """Raise ConfigError if every task would draw the same numbers from a random generator."""
+        own_generators = self._digester.generators - self._reseeded
+        generators = sorted({*own_generators, *self._list_seeded_generators()})
+        if generators:
+            raise ConfigError(
+                f"each task would get a copy of the random generator {', '.join(generators)}, "
+                "so items would draw the same numbers",
+                where=where,
+                fix="create it inside the function with a seed for each item, as in random.Random(item)",
+            )
+
+    def _follow(self, first_names: Iterable[str]) -> tuple[set[str], set[_Write]]:
+        """Return the names that the definitions behind some names use, and the variables that they change."""
+        names = set(first_names)
+        writes: set[_Write] = set()
+        waiting = list(names)
+        while waiting:
+            for module, definition in self._definitions.get(waiting.pop(), ()):
+                nodes = list(ast.walk(definition))
+                new_names = set(_list_names(nodes)) - names
+                names |= new_names
+                waiting += new_names
+                writes.update(_list_mutations(nodes))
+                writes.update(
+                    (module, name) for node in nodes if isinstance(node, ast.Global) for name in node.names
+                )
+        return names, writes
+
+    def _list_changed_variables(self) -> Iterator[tuple[str, str]]:
+        """Yield the variables that have another value now than after the import of their module."""
+        import_writes = self._find_import_writes()
+        caller_writes = set(_list_caller_assignments(self._bodies))
+        for module, body in self._bodies.items():
+            variables = vars(sys.modules[module])
+            literals = {name: value for statement in body for name, value in _read_literal(statement)}
+            for name in sorted({*literals, *(name for owner, name in caller_writes if owner == module)}):
+                keys = {(module, name), (_ANY_MODULE, name)}
+                is_constant = name in literals and import_writes.isdisjoint(keys)
+                if name not in variables or (is_constant and not _differs(variables[name], literals[name])):
+                    continue
+                # A variable that the function itself changes is a cache or a counter, which each task keeps.
+                if (module, name) in caller_writes or (is_constant and self._writes.isdisjoint(keys)):
+                    yield module, name
+
+    def _find_import_writes(self) -> set[_Write]:
+        """Return the variables that importing the modules changes, other than by assigning a literal."""
+        names: set[str] = set()
+        writes: set[_Write] = set()
+        for module, body in self._bodies.items():
+            nodes = [
+                node for statement in body if not _read_literal(statement) for node in _walk_import(statement)
+            ]
+            names.update(_list_names(nodes))
+            writes.update(_list_mutations(nodes))
+            for node in nodes:
+                if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                    writes.add((module, node.id))
+                elif isinstance(node, ast.alias):  # as in `from local_settings import *`
+                    overridden = vars(sys.modules[module]) if node.name == "*" else [node.asname or node.name]
+                    writes.update((module, name) for name in overridden)
+        return writes | self._follow(names)[1]
+
+    def _list_reseeded(self) -> Iterator[str]:
+        """Yield the names of the generators that the function seeds itself, as in ``rng.seed(item)``."""
+        for code in self._digester.code_objects:
+            if not _SEEDING_METHODS.isdisjoint(code.co_names):
+                pairs = itertools.pairwise(instruction.argval for instruction in dis.get_instructions(code))
+                yield from (str(owner) for owner, method in pairs if str(method) in _SEEDING_METHODS)
+        definitions = (node for name in self._used_names for _, node in self._definitions.get(name, ()))
+        for node in _walk(definitions):
+            if isinstance(node, ast.Attribute) and node.attr in _SEEDING_METHODS:
+                yield from _list_names([node.value])
+        if not _SEEDING_FUNCTIONS.isdisjoint(self._used_names):
+            yield "random"
+
+    def _list_seeded_generators(self) -> Iterator[str]:
+        """Yield the generators that a module seeds when it is imported, and that the function uses."""
+        names = self._used_names - self._reseeded
+        uses_default_generator = "random" in names and _GENERATOR_CLASSES.isdisjoint(names)
+        for module, body in self._bodies.items():
+            for statement in body:
+                match statement:
+                    case ast.Assign([ast.Name(name)], ast.Call() as call) if call.args or call.keywords:
+                        if name in names and is_generator(vars(sys.modules[module]).get(name)):
+                            yield f"{module}.{name}"
+                    case ast.Expr(ast.Call(ast.Attribute(owner, "seed"), [_])) if uses_default_generator:
+                        if "random" in _list_names([owner]):
+                            yield f"{ast.unparse(owner)} (seeded in {module})"
 
 
-def _differs(value: object, literal: object) -> bool:
-    """Return whether a variable holds plain data that differs from its literal in the source.
-
-    Any other object is usually a model or a connection, which each task loads for itself.
-    """
-    try:
-        return isinstance(value, _PLAIN) and value != literal
-    except (ValueError, RuntimeError):  # the value holds arrays, which a literal cannot
-        return True
-
-
-def _read_literals(path: str) -> Iterator[tuple[str, object]]:
-    """Yield each public variable that a module sets to a literal and does not change during import.
-
-    Empty containers are skipped, since they are mostly caches.
-    """
+def _parse_module(name: str) -> list[ast.stmt]:
+    """Return a loaded module's statements, without those under ``if __name__ == "__main__"``."""
+    path = getattr(sys.modules[name], "__dict__", {}).get("__file__") or ""
     try:
         with warnings.catch_warnings(action="ignore"):
             body = ast.parse(Path(path).read_bytes()).body
     except (OSError, SyntaxError, ValueError):
-        return
-    top_level_statements = [node for node in body if not isinstance(node, ast.FunctionDef | ast.ClassDef)]
-    num_changes = Counter(
-        _name_changed(node) for statement in top_level_statements for node in ast.walk(statement)
-    )
-    for name, literal in _list_literal_assignments(top_level_statements):
-        # The assignment itself counts as one change.
-        is_constant = num_changes[name] == 1
-        if is_constant and not name.startswith("_") and literal not in ([], {}, set()):
-            yield name, literal
+        return []
+    return [node for node in body if not (isinstance(node, ast.If) and "__main__" in ast.unparse(node.test))]
 
 
-def _list_literal_assignments(statements: Sequence[ast.stmt]) -> Iterator[tuple[str, object]]:
-    """Yield the name and the value of each statement of the form ``NAME = literal``."""
-    for statement in statements:
-        match statement:
-            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
-                with contextlib.suppress(ValueError, TypeError):  # the value is not a literal
-                    yield name, ast.literal_eval(value)
+def _walk(statements: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    return (node for statement in statements for node in ast.walk(statement))
 
 
-def _name_changed(node: ast.AST) -> str:
-    """Return the variable that a node may change, as ``A = 1``, ``A[0] = 1`` and ``A.sort()`` do."""
-    match node:
-        case ast.Name(name, ast.Store()) | ast.Subscript(ast.Name(name)) | ast.Attribute(ast.Name(name)):
-            return name
-    return ""
+def _walk_import(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes that run when a statement is imported, which leaves out the bodies of functions."""
+    yield node
+    is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    for child in getattr(node, "decorator_list", ()) if is_function else ast.iter_child_nodes(node):
+        yield from _walk_import(child)
+
+
+def _list_strings(code: types.CodeType) -> list[str]:
+    return [constant for constant in code.co_consts if isinstance(constant, str)]
+
+
+def _list_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    """Yield the names of the variables and attributes that some nodes mention."""
+    for node in nodes:
+        match node:
+            case ast.Name(name) | ast.Attribute(_, name):
+                yield name
+
+
+def _list_mutations(nodes: Iterable[ast.AST]) -> Iterator[_Write]:
+    """Yield the variables that some nodes change as ``module.A = 1``, ``A[0] = 1`` and ``A.sort()`` do."""
+    for node in nodes:
+        match node:
+            case ast.Attribute(ast.Name("self"), _, ast.Store()):
+                pass
+            case ast.Attribute(_, name, ast.Store()):
+                yield _ANY_MODULE, name
+            case ast.Subscript(target, _, ast.Store() | ast.Del()):
+                yield from ((_ANY_MODULE, name) for name in _list_names(ast.walk(target)))
+            case ast.Attribute(target, method) if method in _MUTATORS:
+                yield from ((_ANY_MODULE, name) for name in _list_names(ast.walk(target)))
+
+
+def _read_literal(statement: ast.stmt) -> list[tuple[str, object]]:
+    """Return the name and the value of a statement of the form ``NAME = literal``, or an empty list."""
+    match statement:
+        case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, ast.expr() as value):
+            with contextlib.suppress(ValueError, TypeError):  # the value is not a literal
+                return [(name, ast.literal_eval(value))]
+    return []
+
+
+def _differs(value: object, literal: object) -> bool:
+    try:
+        return bool(value != literal)
+    except (ValueError, RuntimeError):  # the value holds arrays, which a literal cannot
+        return True
+
+
+def _list_caller_assignments(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the assignments of the form ``module.NAME = value`` that precede the calls on this stack."""
+    names_by_id = {id(sys.modules[name]): name for name in modules}
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        variables = {**frame.f_globals, **frame.f_locals}
+        if names_by_id.keys().isdisjoint(map(id, variables.values())):
+            continue
+        owner = None  # the object that the last instructions have loaded, if it is a variable or a submodule
+        for instruction in dis.get_instructions(frame.f_code):
+            if instruction.offset >= frame.f_lasti:
+                break
+            name = instruction.argval
+            if instruction.opname == "STORE_ATTR" and id(owner) in names_by_id:
+                yield names_by_id[id(owner)], name
+            elif instruction.opname == "LOAD_ATTR":
+                owner = vars(owner).get(name) if id(owner) in names_by_id else None
+            elif instruction.opname.startswith("LOAD_") and instruction.opname != "LOAD_CONST":
+                # Python 3.13 loads two variables with one instruction.
+                owner = variables.get(name[-1] if isinstance(name, tuple) else name)
+            elif instruction.opname != "EXTENDED_ARG":
+                owner = None

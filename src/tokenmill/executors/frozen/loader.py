@@ -41,8 +41,6 @@ _LISTING = ".unpacked"
 """File in an unpacked folder that lists the size and name of every file. It is written last."""
 _REFRESH_SECONDS = 86_400
 """Age at which unpacked files are marked as used, since nodes remove temporary files after some days."""
-_MAX_WARNINGS = 3
-"""Maximum number of warnings about mixed code versions per process, since every rank prints them."""
 _SEARCH_PAUSE_SECONDS = 10.0
 """Pause between two checks of all frozen files, since a compiler may generate thousands of modules."""
 _RESUBMIT = "To run a single version of the code, cancel the run and submit it again"
@@ -330,7 +328,7 @@ class _ScriptHook:
 
 
 class _VersionCheck:
-    """Warns in a job's output when the job may run a mix of frozen and edited project files."""
+    """Ends a job that would run a mix of frozen and edited project files."""
 
     def __init__(self, hook: _ScriptHook, snapshot: str) -> None:
         self._hook = hook
@@ -338,38 +336,47 @@ class _VersionCheck:
         self._started_at = time.time()
         self._next_search_at = 0.0
         self._changed_file = ""
-        self._num_warnings = 0
 
     def check_unfrozen(self, path: str) -> None:
-        """Warn if an unfrozen file is newer than the snapshot, and a frozen file has changed as well.
+        """Exit if an unfrozen file is newer than the snapshot, and a frozen file has changed as well.
 
-        Only then does the job run a mixture of versions that never existed on disk.
+        Only then would the job run a mixture of versions that never existed on disk. A file that has appeared
+        since this process started is taken for one that the job has generated.
         """
         path = os.path.abspath(path)
         if _is_generated(path, self._hook.folders) or not _has_changed_since(path, self._read_frozen_at()):
             return
-        if changed_file := self._find_changed_file():
-            self._warn(
-                f"this job MIXES old and new code. {path} is not frozen and is newer than the submission, "
-                f"whereas {changed_file} runs as it was before its last change. {_RESUBMIT}"
+        if not _has_changed_since(path, self._started_at) and self._find_changed_file():
+            raise SystemExit(
+                f"tokenmill: this job would mix old and new code. {path} is not frozen and is newer than the "
+                f"submission, whereas {self._changed_file} runs as it was before its last change. {_RESUBMIT}"
             )
 
     def check_frozen(self, path: str, copy: str) -> None:
-        """Warn if a file has changed while this process ran, since the process itself may have written it."""
-        if _has_changed_since(path, self._started_at) and not _have_same_content(path, copy):
-            self._warn(
-                f"{path} has changed while this job ran, and the job imports its frozen copy. If your script "
-                "generates this file, delete the file and submit again"
+        """Exit if the process seems to have written a file whose frozen copy it would now import."""
+        if not _has_changed_since(path, self._started_at) or _have_same_content(path, copy):
+            return
+        if any(_is_quoted(path, _read(self._hook.find_copy(file))) for file in self._hook.files):
+            raise SystemExit(
+                f"tokenmill: {path} has changed while this job ran, and it would import its frozen copy. "
+                "If your script generates this file, delete the file and submit again"
             )
 
     def check_script(self, path: str, copy: str) -> None:
-        """Warn if a script may run a changed file without importing it, as nanoGPT runs its configs."""
-        with open(copy, "rb") as file:
-            source = file.read()
-        if (b"exec(open(" in source or b"exec(compile(" in source) and self._find_changed_file():
-            self._warn(
-                f"this job may MIX old and new code. {self._changed_file} has changed since the submission. "
-                f"Imports get the frozen files, but exec() in {path} gets the changed ones. {_RESUBMIT}"
+        """Exit if a script would run a changed file with ``exec`` beside the frozen copy of another one.
+
+        nanoGPT runs its configs in that way.
+        """
+        source = _read(copy)
+        if not (b"exec(open(" in source or b"exec(compile(" in source):
+            return
+        arguments = {os.path.realpath(word) for word in getattr(sys, "argv", ())[1:]}
+        changed = self._list_changed_files()
+        executed = [file for file in changed if file in arguments or _is_quoted(file, source)]
+        if executed and len(executed) < len(changed):
+            raise SystemExit(
+                "tokenmill: this job would mix old and new code. Imports get the frozen files, but exec() in "
+                f"{path} gets {executed[0]}, which has changed since the submission. {_RESUBMIT}"
             )
 
     def _read_frozen_at(self) -> float:
@@ -383,19 +390,27 @@ class _VersionCheck:
         """Return a project file that differs from its frozen copy, or "" if none is found."""
         if self._changed_file or time.monotonic() < self._next_search_at:
             return self._changed_file
-        frozen_at = self._read_frozen_at()
-        for path in sorted(self._hook.files):
-            may_differ = _has_changed_since(path, frozen_at) or not os.path.exists(path)
-            if may_differ and not _have_same_content(path, self._hook.find_copy(path)):
-                self._changed_file = path
-                break
+        self._changed_file = next(iter(self._list_changed_files()), "")
         self._next_search_at = time.monotonic() + _SEARCH_PAUSE_SECONDS
         return self._changed_file
 
-    def _warn(self, text: str) -> None:
-        self._num_warnings += 1
-        if self._num_warnings <= _MAX_WARNINGS:
-            print(f"tokenmill: warning: {text}", file=sys.stderr)
+    def _list_changed_files(self) -> list[str]:
+        """Return the project files that differ from their frozen copies."""
+        frozen_at = self._read_frozen_at()
+        paths = sorted(self._hook.files)
+        touched = [path for path in paths if _has_changed_since(path, frozen_at) or not os.path.exists(path)]
+        return [path for path in touched if not _have_same_content(path, self._hook.find_copy(path))]
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _is_quoted(path: str, source: bytes) -> bool:
+    """Return whether a string in some source code ends with the name of a file."""
+    name = os.fsencode(os.path.basename(path))
+    return any(start + name + end in source for start in (b'"', b"'", b"/") for end in (b'"', b"'"))
 
 
 def _has_changed_since(path: str, moment: float) -> bool:
@@ -420,8 +435,7 @@ def _is_generated(path: str, project_folders: Collection[str]) -> bool:
 
 def _have_same_content(path: str, copy: str) -> bool:
     try:
-        with open(path, "rb") as one, open(copy, "rb") as other:
-            return one.read() == other.read()
+        return _read(path) == _read(copy)
     except OSError:
         return False
 

@@ -126,8 +126,10 @@ def _name_process_object(value: object) -> str:
     return ""
 
 
-def _is_generator(value: object) -> bool:
-    """Return whether an object is a random number generator whose state would be copied to each task."""
+def is_generator(value: object) -> bool:
+    """Return whether an object is a random generator, or its method, that each task would copy."""
+    if isinstance(value, types.MethodType | types.BuiltinMethodType):
+        value = value.__self__
     names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
     return not _GENERATORS.isdisjoint(names) and not _name_process_object(value)
 
@@ -195,7 +197,8 @@ class Digester:
     Attributes:
         definitions: the script's functions and the classes that no task can import, by their digests.
         code_objects: the compiled code that the objects hold.
-        generators: the names of the functions' variables that are random generators.
+        generators: the names of the functions' variables and bound arguments that are random generators.
+        imported: the module and the qualified name of each function and class that tasks import.
         parts: the digest of each function's code and variables, by a description such as "the code of f".
     """
 
@@ -203,6 +206,7 @@ class Digester:
         self.definitions: dict[bytes, Any] = {}
         self.code_objects: list[types.CodeType] = []
         self.generators: set[str] = set()
+        self.imported: set[tuple[str, str]] = set()
         self.parts: dict[str, str] = {}
         self._modules: set[str] = set()
         # The digest of each finished object, by its id. The object is kept, or its id would be reused.
@@ -321,6 +325,11 @@ class Digester:
         kind = type(value)
         if name := _name_process_object(value):
             return [name]
+        if kind is functools.partial:
+            arguments = [*enumerate(value.args, 1), *value.keywords.items()]
+            self.generators.update(
+                f"in the argument {key}" for key, bound in arguments if is_generator(bound)
+            )
         if kind is typing.TypeVar:  # cloudpickle gives it a random id
             return [value.__name__]
         if kind is _CACHED_FUNCTION and not _is_importable(value):
@@ -346,6 +355,7 @@ class Digester:
         if isinstance(reduced, str):  # the object is pickled as the name of a global variable
             module = getattr(value, "__module__", None) or kind.__module__
             self._modules.add(module)
+            self.imported.add((module, reduced))
             return list(name_in_digests(module, reduced))
         # The tuple has a callable, its arguments and a state, and then iterators of list and dict items.
         return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
@@ -368,6 +378,7 @@ class Digester:
         name = (value.__module__, value.__qualname__)
         self._modules.add(str(value.__module__))
         if _is_importable(value):
+            self.imported.add(name)
             return name_in_digests(*name)
         if not isinstance(value, type):
             return [name, *self._list_function_parts(value)]
@@ -392,7 +403,7 @@ class Digester:
                 variables.append((name, cell.cell_contents))
         for name, value in variables:
             self._add_submodules(value, attributes)
-            if _is_generator(value):
+            if is_generator(value):
                 self.generators.add(name)
             try:
                 digest = self.digest(value)

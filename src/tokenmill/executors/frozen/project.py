@@ -30,6 +30,8 @@ class Project:
 
     files: Mapping[str, SourceFile]
     """The Python files, by their absolute paths."""
+    configs: Mapping[str, int]
+    """The size in bytes of each YAML, JSON or similar file, by its absolute path."""
     notes: Sequence[str]
     """A warning for the user if the search's limits have left folders out."""
 
@@ -71,7 +73,7 @@ class ProjectReader:
             files |= new_files
             imported_names = {name for file in new_files.values() for name in _list_imports(file)}
             roots = self.modules.locate_folders(imported_names)
-        return Project(files=files, notes=_describe_left_out(search.left_out))
+        return Project(files=files, configs=search.configs, notes=_describe_left_out(search.left_out))
 
 
 def read_files(paths: Iterable[str]) -> dict[str, SourceFile]:

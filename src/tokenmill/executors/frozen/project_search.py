@@ -1,4 +1,4 @@
-"""Search for the Python files of a project, which may share its folder with millions of data files.
+"""Search for the code and configs of a project, which may share its folder with millions of data files.
 
 ``frozen.project`` uses this search. A script can import any module by a computed name, as with Hydra's
 ``_target_``, so following its imports is not enough. The folders that are nearest to Python files are listed
@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from tokenmill.executors.frozen.archives import PACKAGE, is_private
 from tokenmill.executors.frozen.modules import MAX_PACKAGE_BYTES, MAX_PACKAGE_FILES
+from tokenmill.executors.frozen.project_configs import names_config
+from tokenmill.executors.frozen.scripts import CONFIG_SUFFIXES
 from tokenmill.storage.names import RUN_JSON
 
 __all__: list[str] = []
@@ -40,6 +42,8 @@ _FOREIGN_MARKERS = (
     ".hydra",  # the output folder of a Hydra job
     "multirun.yaml",  # the output folder of a Hydra sweep
 )
+_WEIGHT_SUFFIXES = (".safetensors", ".ckpt", ".pt", ".pth")
+"""A folder with such a file and without code is a checkpoint, whose YAML and JSON files are no configs."""
 _RUN_MARKERS = ("jobs", "drivers")
 """Other programs also write a ``run.json``, so a run folder must have one of these too."""
 
@@ -56,10 +60,12 @@ class _QueuedFolder(NamedTuple):
 
 @dataclass(kw_only=True)
 class _Listing:
-    """The entries of one folder that may be code."""
+    """The entries of one folder that may be code or configs."""
 
     files: dict[str, os.stat_result] = field(default_factory=dict)
+    configs: dict[str, int] = field(default_factory=dict)
     folders: list[str] = field(default_factory=list)
+    has_weights: bool = False
     has_installed_packages: bool = False
     is_complete: bool = True
 
@@ -73,11 +79,13 @@ class ProjectSearch:
 
     Attributes:
         files: the status of each file that was found, by its path. Symbolic links in a path are not resolved.
+        configs: the size in bytes of each YAML, JSON or similar file, by its path.
         left_out: for each folder that was not searched completely, the reason.
     """
 
     def __init__(self, *, takes_private: bool, run_folder: str = "") -> None:
         self.files: dict[str, os.stat_result] = {}
+        self.configs: dict[str, int] = {}
         self.left_out: dict[str, str] = {}
         self._takes_private = takes_private
         self._run_folder = run_folder
@@ -127,16 +135,23 @@ class ProjectSearch:
         if not is_root and not self._may_enter(folder.path):
             return []
         is_package = os.path.isfile(os.path.join(folder.path, "__init__.py"))
-        listing = self._list(folder.path, may_be_data=not (is_root or is_package))
+        is_project_folder = is_root or is_package or names_config(os.path.basename(folder.path))
+        listing = self._list(folder.path, may_be_data=not is_project_folder)
         if listing.has_installed_packages and not is_root:  # as after pip's option --target
             return []
         if not listing.is_complete:
             self.left_out[folder.path] = "listing it took too long"
         self._take(folder.path, listing.files)
+        if is_project_folder or listing.files or not listing.has_weights:
+            self.configs |= listing.configs
 
         subfolders = listing.folders
         if is_root and _holds_many_projects(folder.path):  # such as the home folder
-            subfolders = [path for path in subfolders if os.path.isfile(f"{path}/__init__.py")]
+            subfolders = [
+                path
+                for path in subfolders
+                if os.path.isfile(f"{path}/__init__.py") or names_config(os.path.basename(path))
+            ]
             if len(subfolders) < len(listing.folders):
                 self.left_out[folder.path] = "it is not a project folder, so only its packages are searched"
         distance = 0 if listing.files or is_root else folder.distance + 1
@@ -190,6 +205,10 @@ class ProjectSearch:
             listing.has_installed_packages = True
         elif entry.is_dir():
             listing.folders.append(entry.path)
+        elif entry.name.endswith(_WEIGHT_SUFFIXES):
+            listing.has_weights = True
+        elif entry.name.endswith(CONFIG_SUFFIXES) and entry.is_file():
+            listing.configs[entry.path] = entry.stat().st_size
         elif entry.name.endswith(".py") and entry.is_file():
             is_allowed = self._takes_private or not _is_private_entry(entry.path)
             # Skip the Python file that has the same name as the run folder of a submitit gang. It only lists

@@ -1,11 +1,12 @@
 """Decide which files of a script job to freeze, and which have changed since the job last ran.
 
-``job_code`` builds a ``ScriptCode`` for each job that runs a user's command. Three kinds of files are
+``job_code`` builds a ``ScriptCode`` for each job that runs a user's command. Four kinds of files are
 involved:
 
     the scripts, and what their imports and dotted names lead to ─┐
     the Python files of the project (``project``) ────────────────┴─▶ frozen, and compared
-    the configs and shell scripts that the command names ───────────▶ read in place, and compared
+    the configs and shell scripts that the command names ─────────┐
+    the other configs of the project (``project_configs``) ───────┴─▶ read in place, and compared
 
 The job records a digest of each file. Nothing shows whether the user or the script has written a file, so
 each difference from that record is classified by heuristics:
@@ -14,6 +15,7 @@ each difference from that record is classified by heuristics:
   output each time that the script writes it again.
 - A *change* makes a finished command run again. It is an edit of a recorded file, or a new module that an
   import or a dotted name leads to.
+- A *doubtful config* has changed, but may be an output. A finished command is refused until the user decides.
 - Any other difference is *uncertain*, such as a recorded file that changed while the script ran. Running
   again could overwrite results, so the user only gets a note. The file is still frozen and recorded.
 """
@@ -25,11 +27,13 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
+from tokenmill.executors.frozen import project_configs
 from tokenmill.executors.frozen.archives import SourceFile, is_private
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.project import ProjectReader, has_only_private_code, read_files
 from tokenmill.executors.frozen.script_history import Period, ScriptHistory
 from tokenmill.executors.frozen.scripts import (
+    CONFIG_SUFFIXES,
     find_main_modules,
     find_named_files,
     list_words,
@@ -58,7 +62,7 @@ class ScriptCode:
     Attributes:
         files: the Python files to freeze, by their absolute paths.
         needed: the paths among ``files`` that an import or a dotted name leads to.
-        digests: the digests of ``files`` and of the named configs, by path relative to the working directory.
+        digests: the digests of ``files`` and of the configs, by path relative to the working directory.
         notes: warnings for the user about files that are left out.
         has_project_record: whether the job last recorded its whole project, which earlier releases did not.
     """
@@ -99,7 +103,8 @@ class ScriptCode:
         project_folders = [self._working_dir, *map(os.path.dirname, self._scripts)]
         project_folders += map(_find_top_folder, self._imported_files)
         project = projects.read(project_folders, dotted_names, takes_private=self._takes_private)
-        self._current_files = {**project.files, **self._imported_files, **configs}
+        self._unnamed_configs = self._read_unnamed_configs(project.configs)
+        self._current_files = {**project.files, **self._imported_files, **self._unnamed_configs, **configs}
 
         # 3. Drop the files that the script has written itself.
         self._outputs = {path for path, file in self._current_files.items() if self._is_output(file)}
@@ -121,12 +126,18 @@ class ScriptCode:
             ]
         return sorted(map(self._relative_path, changes))
 
+    def list_doubtful_configs(self) -> list[str]:
+        """Return the changed configs of which it is unknown whether the user or a script has written them."""
+        edited = [path for path in self._edited_paths if self._is_unnamed_config(path)]
+        return sorted(self._relative_path(path) for path in edited if self._judge_config(path) == "doubtful")
+
     def list_uncertain_files(self) -> list[str]:
         """Return the files that differ from the job's record, but are neither outputs nor certain changes."""
         differing = [path for path in self._edited_paths if path not in self._outputs]
         if self.has_project_record:
             deleted = [path for path in self._recorded_digests if not os.path.lexists(path)]
-            differing += [*self._added_paths, *deleted]
+            # Other runs add and delete YAML and JSON files all the time, but not in config folders.
+            differing += [path for path in (*self._added_paths, *deleted) if not self._is_loose_config(path)]
         return sorted(set(map(self._relative_path, differing)).difference(self.list_changes()))
 
     def _report_uncertain_files(self) -> None:
@@ -142,6 +153,37 @@ class ScriptCode:
             f"or unused: {describe_changes(uncertain)}. If the command needs one of them, add --again to "
             "`submit`, or raise the job's `repetition` in a recipe"
         )
+
+    def _read_unnamed_configs(self, sizes: Mapping[str, int]) -> dict[str, SourceFile]:
+        """Read the project's configs that the command does not name, given their sizes by path."""
+        paths = {self._relative_path(path): path for path in sizes if path not in self._named_files}
+        selected = project_configs.select_configs({name: sizes[path] for name, path in paths.items()})
+        files = read_files(paths[name] for name in selected)
+        return {path: file for path, file in files.items() if not project_configs.is_recipe(file.data)}
+
+    def _is_unnamed_config(self, path: str) -> bool:
+        return path.endswith(CONFIG_SUFFIXES) and path not in self._named_files
+
+    def _is_loose_config(self, path: str) -> bool:
+        """Return whether a file is an unnamed config outside the project's config folders."""
+        is_in_config_folder = project_configs.is_in_config_folder(self._relative_path(path))
+        return self._is_unnamed_config(path) and not is_in_config_folder
+
+    def _judge_config(self, path: str) -> project_configs.ConfigChange:
+        """Return what the change of a recorded config means, if the command does not name the config."""
+        file = self._unnamed_configs.get(path)
+        if file is None or path == self._history.site_file:
+            return "output"
+        code = [source.data for name, source in self._current_files.items() if name.endswith((".py", ".sh"))]
+        change = project_configs.judge_change(
+            self._relative_path(path),
+            [*code, *map(os.fsencode, self._command)],
+            [name for name, config in self._unnamed_configs.items() if self._is_output(config)],
+            is_next_to_code=os.path.dirname(path) == self._working_dir or self._is_next_to_code(path),
+            has_changed_in_job=self._has_changed_in_job(path) or _is_written_in(self._history.periods, file),
+        )
+        has_checksum = self._compute_digest(file) == file.digest  # without one, it may only have been touched
+        return "doubtful" if change == "edit" and not has_checksum else change
 
     def _list_dotted_names(self, command: Sequence[str], configs: Mapping[str, SourceFile]) -> list[str]:
         """Return the dotted names in the command and its configs, except file names like ``eval.yaml``."""
@@ -216,10 +258,11 @@ class ScriptCode:
 
     def _may_be_rewritten(self, path: str) -> bool:
         """Return whether the script, in this run or in another, may have changed a recorded file."""
+        if self._is_unnamed_config(path):
+            return self._judge_config(path) != "edit"
         named = self._named_files.get(path)
-        if named and named.is_named_as_output:
-            return True
-        if path in self._current_files and self._is_overwritten(self._current_files[path]):
+        is_overwritten = path in self._current_files and self._is_overwritten(self._current_files[path])
+        if is_overwritten or (named and named.is_named_as_output):
             return True
         if not self._has_changed_in_job(path):
             return False
@@ -257,14 +300,15 @@ class ScriptCode:
             return False
 
         # The user may have been editing at that time too. The way in which the file is used decides.
+        if file.path in self._unnamed_configs:
+            return self._is_loose_config(file.path)
         if file.path in self._named_files or file.path in self._scripts:
             return not self._is_newly_named(file.path)
         if file.path in self._imported_files:
             return self._is_generated(file.path)
-        if self._is_next_to_code(file.path):
-            # A module that the last attempts have not written again is safe to freeze.
-            return self.has_project_record and _is_written_in(self._history.last_periods, file)
-        return True
+        # A module that the last attempts have not written again is safe to freeze.
+        is_written_again = self.has_project_record and _is_written_in(self._history.last_periods, file)
+        return is_written_again or not self._is_next_to_code(file.path)
 
     def _is_newly_named(self, path: str) -> bool:
         """Return whether the user may have put a file into the command since the job last ran."""
@@ -326,7 +370,7 @@ class ScriptCode:
         has_changed_in_job = _is_written_in(self._history.last_periods, file)
         if file.path in self._named_files:
             return has_changed_in_job and self._named_files[file.path].is_named_as_output
-        if self._is_module(file.path) or not file.data:
+        if self._is_module(file.path) or file.path in self._unnamed_configs or not file.data:
             return False
         # Recognise a script that saves a copy of its own source files, for example into its output folder.
         for original in self._paths_by_digest.get(file.digest, ()):
@@ -359,7 +403,7 @@ class ScriptCode:
         """Return whether a file that counts as an output might really be the user's new code."""
         if not _is_written_in(self._history.periods, self._current_files[path]):
             return False
-        if path in self._named_files:
+        if path in self._named_files or path in self._unnamed_configs:
             return False
         return path not in self._recorded_digests and (self._is_next_to_code(path) or self._is_module(path))
 

@@ -50,6 +50,8 @@ class ScriptHistory:
     """The periods of all script attempts in the run, since one script may write the config of the next."""
     changed_in_job: frozenset[str] = frozenset()
     """The recorded files that changed during ``last_periods``, even if their timestamps no longer show it."""
+    site_file: str = ""
+    """The path of the run's site file, which may lie in the project but is no config of the script."""
     is_finished: bool = False
     """Whether the job has finished with its present config, so that it does not run again."""
 
@@ -81,8 +83,15 @@ class RunHistory:
             last_periods=tuple(last_periods),
             periods=tuple(period for _, periods in started for period in periods),
             changed_in_job=read_changed_in_job(last),
+            site_file=_read_site_file(last.run_url),
             is_finished=_is_same_execution(last.job, job) and last.manifest() is not None,
         )
+
+
+def _read_site_file(run_url: str) -> str:
+    url = storage.join(run_url, "placement.json")
+    site = storage.read_json(url).get("site") if storage.exists(url) else ""
+    return os.path.realpath(site) if site else ""
 
 
 def _is_same_execution(first: Job, second: Job) -> bool:

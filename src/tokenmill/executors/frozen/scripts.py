@@ -26,10 +26,20 @@ _WORD = re.compile(r"""[^\s;&|()<>'"`\\]+""")
 """Matches a word of shell code, which ends at white space, a quote or an operator."""
 _REDIRECTED = re.compile(rf"""(?:>|\btee(?: -a)? )[ \t"']*({_WORD.pattern})""")
 """Matches the target of a shell redirection or of ``tee``."""
-_CONFIG_SUFFIXES = frozenset(
-    {".yaml", ".yml", ".json", ".json5", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin", ".args"}
-    | {f".{shell}" for shell in _SHELLS}
+CONFIG_SUFFIXES = (
+    ".yaml",
+    ".yml",
+    ".json",
+    ".json5",
+    ".jsonnet",
+    ".toml",
+    ".ini",
+    ".cfg",
+    ".conf",
+    ".gin",
+    ".args",
 )
+_NAMED_SUFFIXES = frozenset([*CONFIG_SUFFIXES, *(f".{shell}" for shell in _SHELLS)])
 _CONFIG_WORD = re.compile(r"conf|cfg", re.IGNORECASE)
 _OUTPUT_WORD = re.compile(
     r"(?<![a-z])(out|output|outfile|save|dump|log|logfile|dest)(?![a-z])", re.IGNORECASE
@@ -149,9 +159,7 @@ def find_named_files(command: Sequence[str], folder: str) -> dict[str, NamedFile
             is_main_script = os.path.realpath(path) in first_script and name not in redirected
             is_listed = file.is_named_as_output and not is_main_script
         else:
-            is_listed = bool(
-                suffix in _CONFIG_SUFFIXES or name.startswith("@") or _CONFIG_WORD.search(option)
-            )
+            is_listed = bool(suffix in _NAMED_SUFFIXES or name.startswith("@") or _CONFIG_WORD.search(option))
         if is_listed and _is_small_file(path):
             candidates.append(file)
 

@@ -10,14 +10,15 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from tokenmill.backends.pool.memory import MemoryWatch
+from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.backends.pool.preload import find_fork_hazard, preload, preload_inputs, preload_libraries
 from tokenmill.backends.pool.workers import WorkerPool
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
 from tokenmill.base.child_python import python_command
-from tokenmill.base.environment import read_allocated_bytes, set_defaults, variable
+from tokenmill.base.environment import read_allocated_bytes, set_defaults, variable, variables
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition
@@ -64,8 +65,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         num_cores = max(1, folder.job.resources.cpus)
         set_defaults(limit_threads(num_cores) | {"NUMBA_NUM_THREADS": str(num_cores)})
         gpus_by_worker = _divide_gpus(folder.job.resources.gpus, num_workers)
+        step_variables = variables()
+        show_one_task()  # before the preload, since some libraries read their rank when they are imported
         if len(gpus_by_worker) > 1 and not options.no_preload:
-            _preload_or_restart(folder, stop, has_gpus=any(gpus_by_worker))
+            _preload_or_restart(folder, stop, step_variables, has_gpus=any(gpus_by_worker))
         intent = folder.intent(first_position.launch)
         packing = read_packing(intent)
         memory = MemoryWatch(options.memory_bytes or read_allocated_bytes(), intent["memory_bytes"])
@@ -94,8 +97,13 @@ def _divide_gpus(num_gpus: int, num_workers: int) -> list[GpuIds]:
     return [gpus for gpus in shares if gpus] or [ids]
 
 
-def _preload_or_restart(folder: JobFolder, stop: Stop, *, has_gpus: bool) -> None:
-    """Preload the job's code, or re-execute without preloading if that made forking unsafe."""
+def _preload_or_restart(
+    folder: JobFolder, stop: Stop, step_variables: Mapping[str, str], *, has_gpus: bool
+) -> None:
+    """Preload the job's code, or re-execute without preloading if that made forking unsafe.
+
+    The new program gets ``step_variables``, from which it finds the pool's position again.
+    """
     use_node_caches()
     preload(folder.job, has_gpus=has_gpus, with_tables=True)
     preload_inputs(folder)
@@ -111,7 +119,8 @@ def _preload_or_restart(folder: JobFolder, stop: Stop, *, has_gpus: bool) -> Non
             hazard,
         )
         signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)  # until the new program has its handlers
-        os.execv(sys.executable, python_command(*sys.orig_argv[1:], _NO_PRELOAD))  # noqa: S606
+        command = python_command(*sys.orig_argv[1:], _NO_PRELOAD)
+        os.execve(sys.executable, command, {**variables(), **step_variables})  # noqa: S606
 
 
 def _find_first_position(options: argparse.Namespace) -> TaskPosition:

@@ -1,0 +1,255 @@
+"""Decide which stored results of a map are out of date, so that their items run again.
+
+``api.mapping`` calls ``follow_changes`` when it loads a map:
+
+    a file that an item has only read has other content            the item runs again
+    such a file was deleted, or is large and was written again     refused
+    a file that the item has changed, or that all items read       refused
+    the surroundings of the function (``mapping.surroundings``)    refused
+
+``--keep-old-inputs`` keeps all results, and ``--use-new-inputs`` runs the items again in place of a refusal.
+An item that runs again gets a new key, which is the hash of its last key. Its earlier result then belongs to
+another item as far as ``mapping.reuse`` can see, and a later call finds the newest key by the same hashing.
+"""
+
+import functools
+import os
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tokenmill import storage
+from tokenmill.api.flags import print_note
+from tokenmill.api.options import print_warning
+from tokenmill.errors import ConfigError, InputChangedError
+from tokenmill.executors.frozen.pickles import hash_bytes
+from tokenmill.mapping.batches import MapConfig
+from tokenmill.mapping.command import CommandResult, ShellCommand
+from tokenmill.mapping.item_files import FileVersion, list_item_paths, split_result
+from tokenmill.mapping.outcomes import list_outcome_files
+from tokenmill.mapping.records import Codec, RecordKind
+from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
+from tokenmill.mapping.surroundings import Surroundings, SurroundingsRecord
+from tokenmill.run_folder.changes import describe_changes
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChangeOptions:
+    """What the user has said about changed inputs, and how messages spell the two options."""
+
+    keeps_old: bool = False
+    uses_new: bool = False
+    keep_option: str = "keep_old_inputs=True"
+    new_option: str = "use_new_inputs=True"
+
+    def __post_init__(self) -> None:
+        if self.keeps_old and self.uses_new:
+            where = f"{self.keep_option}, {self.new_option}"
+            raise ConfigError("two options contradict each other", where=where, fix="remove one of them")
+
+
+@dataclass(frozen=True, kw_only=True)
+class MapCall:
+    """One call of a map, as far as the comparison with earlier calls needs it."""
+
+    run_url: str
+    config: MapConfig
+    function: Callable[[Any], object]
+    items: Sequence[Any]
+    item_digests: bytes
+    surroundings: Surroundings
+
+    def with_keys(self, keys: Sequence[bytes]) -> "MapCall":
+        """Return the call with other keys for its items."""
+        digests = b"".join(keys)
+        digest = hash_bytes(bytes.fromhex(self.config.function_digest) + digests).hex()
+        return replace(self, config=replace(self.config, digest=digest), item_digests=digests)
+
+
+@dataclass(kw_only=True)
+class _FileChanges:
+    """The changes of the files of finished items, each as a sentence by the index of its item."""
+
+    certain: dict[int, str] = field(default_factory=dict)
+    doubtful: dict[int, str] = field(default_factory=dict)
+    deleted_outputs: dict[int, str] = field(default_factory=dict)
+
+
+def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOptions) -> MapCall:
+    """Return the call with the keys under which its items have valid results, or will get them.
+
+    Nothing is written, but ``record`` is updated for the caller to save.
+
+    Raises:
+        InputChangedError: a result may be out of date, and ``options`` do not say what to do.
+    """
+    first_call = _in_generation(call, record.generation)
+    stored_keys = read_stored_keys(call.run_url, call.config.function_digest)
+    current = _with_newest_keys(first_call, stored_keys, needs_results=options.keeps_old)
+    results = _Results(current, record)
+    if not results.versions:
+        record.forget_data_files()
+        return current
+
+    if packages := record.list_package_changes(call.surroundings):
+        print_warning(f"warning: results of earlier calls were made with other packages: {_join(packages)}")
+    other_changes = record.list_changes(
+        call.surroundings, results.job_digests, results.find_time, call.run_url
+    )
+    files = results.compare_files()
+    if options.keeps_old:
+        if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
+            print_warning(f"warning: {options.keep_option} keeps the earlier results, although {_join(kept)}")
+        return current
+    if other_changes and options.uses_new:
+        print_note(f"all items run again, since {_join(other_changes)}")
+        record.start_generation(call.surroundings)
+        return _in_generation(call, record.generation)
+
+    outdated = dict(files.certain)
+    if options.uses_new:
+        outdated |= files.doubtful | files.deleted_outputs
+    elif other_changes or files.doubtful:
+        raise InputChangedError(
+            "results of earlier calls of this map may be out of date",
+            where=call.run_url,
+            got=_join([*other_changes, *files.doubtful.values()]),
+            fix=f"to run the affected items again, add {options.new_option}; "
+            f"to keep their results, add {options.keep_option}",
+        )
+    elif deleted := [text for index, text in files.deleted_outputs.items() if index not in outdated]:
+        print_warning(f"warning: {_join(deleted)}. To run such items again, add {options.new_option}")
+    if not outdated:
+        return current
+    print_note(f"items that run again: {len(outdated):,}, since {_join(list(outdated.values()))}")
+    keys = list_keys(current.item_digests)
+    return current.with_keys([_renew(key) if index in outdated else key for index, key in enumerate(keys)])
+
+
+def _join(changes: Sequence[str]) -> str:
+    return describe_changes(list(dict.fromkeys(changes)))
+
+
+def _renew(key: bytes) -> bytes:
+    return hash_bytes(key + b" again")
+
+
+def _in_generation(call: MapCall, generation: int) -> MapCall:
+    """Return the call with the keys that its items have after all items were run again so many times."""
+    if not generation:
+        return call
+    return call.with_keys(
+        [hash_bytes(b"%b of %d" % (key, generation)) for key in list_keys(call.item_digests)]
+    )
+
+
+def _with_newest_keys(call: MapCall, stored_keys: set[bytes], *, needs_results: bool) -> MapCall:
+    """Return the call with the last key that a job has for each item.
+
+    With ``needs_results``, an item that has failed or not yet run under that key gets the key before it.
+    """
+    if not stored_keys:
+        return call
+    keys = list_keys(call.item_digests)
+    previous_keys = {}
+    for index in range(len(keys)):
+        while _renew(keys[index]) in stored_keys:
+            previous_keys[index] = keys[index]
+            keys[index] = _renew(keys[index])
+    if not previous_keys:
+        return call
+    if needs_results:
+        newest = call.with_keys(keys)
+        for job in list_jobs(call.run_url, newest.config, newest.item_digests):
+            for index, outcome in job.read_outcomes():
+                if outcome.kind == RecordKind.RESULT:
+                    previous_keys.pop(index, None)
+        keys = [previous_keys.get(index, key) for index, key in enumerate(keys)]
+    return call.with_keys(keys)
+
+
+class _Results:
+    """The stored results of a call's items.
+
+    Attributes:
+        versions: the versions of the files of each finished item, by the item's index.
+        job_digests: the digests of the jobs that hold these results.
+    """
+
+    def __init__(self, call: MapCall, record: SurroundingsRecord) -> None:
+        self._call = call
+        self._record = record
+        self._jobs: list[MapJob] = []
+        self.versions: dict[int, Sequence[FileVersion]] = {}
+        for job in list_jobs(call.run_url, call.config, call.item_digests):
+            num_before = len(self.versions)
+            confirm_trust = functools.cache(functools.partial(list_trusted_files, job))
+            for index, outcome in job.read_outcomes():
+                if outcome.kind == RecordKind.RESULT and index not in self.versions:
+                    versions, pickled = split_result(outcome.data)
+                    self.versions[index] = versions or self._read_old_versions(index, pickled, confirm_trust)
+            if len(self.versions) > num_before:
+                self._jobs.append(job)
+        self.job_digests = [job.config.digest for job in self._jobs]
+        self.find_time = functools.cache(self._find_time)
+
+    def _find_time(self) -> float:
+        """Return the Unix time at which the last of the results was saved."""
+        urls = (url for job in self._jobs for urls in list_outcome_files(job.folder).values() for url in urls)
+        return max((storage.written_at(url) or 0.0 for url in urls), default=0.0)
+
+    def _read_old_versions(
+        self, index: int, pickled: bytes, confirm_trust: Callable[[], object]
+    ) -> Sequence[FileVersion]:
+        """Return the sizes and times that releases up to 0.8 have recorded for an item's files."""
+        item = self._call.items[index]
+        stamps: Mapping[str, Sequence[int]] = self._record.files
+        if isinstance(self._call.function, ShellCommand):
+            confirm_trust()
+            stamps = CommandResult(*Codec({}).loads(pickled)).stamps
+        if not stamps:
+            return ()
+        paths = list_item_paths(self._call.function, item).own
+        # Those releases did not record whether the item has written a file.
+        return [
+            FileVersion(path, stamps[path][0], stamps[path][1], use="changed")
+            for path in paths
+            if path in stamps
+        ]
+
+    def compare_files(self) -> _FileChanges:
+        """Compare the files of the finished items with their versions."""
+        all_versions = [(index, version) for index, versions in self.versions.items() for version in versions]
+        num_writers = Counter(
+            version.path for _, version in all_versions if version.use != "read" and version.ctime_ns
+        )
+        compare = functools.cache(FileVersion.compare)
+        changes = _FileChanges()
+        for index, version in all_versions:
+            path = version.path
+            # A file that other items write, such as a log or a cache, is no input.
+            is_only_writer = num_writers[path] == 1 and version.use != "read" and not version.is_shared
+            if num_writers[path] and not is_only_writer:
+                continue
+            state = compare(version)
+            if state == "same":
+                continue
+            if version.use == "created":
+                if state == "deleted":
+                    changes.deleted_outputs[index] = f"the output {path!r} was deleted"
+            elif state == "deleted":
+                # Users delete a whole folder to free disk space, and some folders exist only on the nodes.
+                if not version.is_shared and os.path.isdir(os.path.dirname(path) or "."):
+                    changes.doubtful[index] = f"the file {path!r} was deleted"
+            elif not version.ctime_ns and os.path.getmtime(path) <= self.find_time():
+                continue  # release 0.8 read the time before the function ran, which may have written it
+            elif state == "unknown":
+                changes.doubtful[index] = f"the file {path!r} was written again, and has no checksum"
+            elif version.use == "read" and not version.is_shared:
+                changes.certain[index] = f"the file {path!r} has changed"
+            else:  # running again would cost all results, or would apply a change in place twice
+                changes.doubtful[index] = f"the file {path!r} has changed"
+        return changes

@@ -1,0 +1,165 @@
+"""Record the versions of the files that an item of a map names, and compare them in a later call.
+
+The child process in ``mapping.calls`` reads each file's status before and after the item runs, which shows
+whether the item has written the file. The versions are stored in front of the pickle of the item's result.
+``api.map_changes`` compares them with the current files.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import json
+import os
+import stat
+from collections.abc import Iterator, Sequence
+from typing import Any, Literal, NamedTuple
+
+__all__: list[str] = []
+
+MAX_HASHED_BYTES = 100_000_000
+"""A larger file gets no checksum, since the item itself may read only a small part of it."""
+_MAX_PROBES = 100
+"""An item whose first strings name no file is taken for text, which spares the file server."""
+_MAX_PATH_CHARACTERS = 4096
+_MAX_DEPTH = 2
+_MARK = b"F"
+"""The first byte of a result that has file versions. A pickle begins with another byte."""
+
+Comparison = Literal["same", "changed", "unknown", "deleted"]
+
+
+class _Stamp(NamedTuple):
+    num_bytes: int
+    mtime_ns: int
+    ctime_ns: int
+
+
+class ItemPaths(NamedTuple):
+    """The strings of an item, or of its command, that may be paths of files."""
+
+    own: Sequence[str]
+    shared: Sequence[str] = ()
+    """The paths that the command names for every item."""
+
+
+class FileVersion(NamedTuple):
+    """The state of a file after an item has run. Runs store it as a list, so new fields go at the end."""
+
+    path: str
+    num_bytes: int
+    mtime_ns: int
+    ctime_ns: int = 0
+    sha256: str = ""
+    """Empty if the file is large or unreadable, or if the item has created it."""
+    use: Literal["read", "changed", "created"] = "read"
+    is_shared: bool = False
+
+    def compare(self) -> Comparison:
+        """Compare the file's current content with this version, as far as that is possible."""
+        stamp = _read_stamp(self.path)
+        if stamp is None:
+            return "deleted"
+        if stamp.num_bytes != self.num_bytes:
+            return "changed"
+        if stamp == (self.num_bytes, self.mtime_ns, self.ctime_ns):
+            return "same"
+        checksum = _hash_file(os.path.abspath(self.path), stamp) if self.sha256 else ""
+        if checksum:
+            return "same" if checksum == self.sha256 else "changed"
+        return "same" if stamp.mtime_ns == self.mtime_ns else "unknown"
+
+
+def list_item_paths(function: object, item: object) -> ItemPaths:
+    """Return the strings that may name an item's files, without accessing the file system.
+
+    >>> list_item_paths(len, {"file": "a.txt", "sizes": [1, 2]}).own
+    ['a.txt']
+    """
+    if list_paths := getattr(type(function), "list_item_paths", None):  # a ``ShellCommand``
+        paths: ItemPaths = list_paths(function, item)
+        return paths
+    return ItemPaths(list(_find_strings(item, _MAX_DEPTH)))
+
+
+def _find_strings(value: Any, depth: int) -> Iterator[str]:
+    """Yield the strings and paths in a value, and in its containers down to ``depth``."""
+    if isinstance(value, str | os.PathLike):
+        path = os.fsdecode(value)
+        if len(path) <= _MAX_PATH_CHARACTERS and "\n" not in path:
+            yield path
+        return
+    if not depth:
+        return
+    members: Sequence[Any] = ()
+    if isinstance(value, tuple | list):
+        members = value
+    elif isinstance(value, dict):
+        members = list(value.values())
+    elif dataclasses.is_dataclass(value):
+        members = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    if len(members) <= _MAX_PROBES or isinstance(members[0], str | os.PathLike):
+        for member in members:
+            yield from _find_strings(member, depth - 1)
+
+
+class FileWatch:
+    """Observes the files of one item. Create it before the item runs."""
+
+    def __init__(self, paths: ItemPaths) -> None:
+        self._shared = set(paths.shared).difference(paths.own)
+        self._before = {path: _read_stamp(path) for path in paths.own[:_MAX_PROBES]}
+        if any(self._before.values()):
+            self._before |= {path: _read_stamp(path) for path in paths.own[_MAX_PROBES:]}
+        self._before |= {path: _read_stamp(path) for path in self._shared}
+
+    def attach_versions(self, result: bytes) -> bytes:
+        """Return the pickle of the item's result, preceded by the versions of its files if it has any."""
+        versions = [version for path in self._before if (version := self._read_version(path))]
+        return b"%b%b\n%b" % (_MARK, json.dumps(versions).encode(), result) if versions else result
+
+    def _read_version(self, path: str) -> FileVersion | None:
+        before = self._before[path]
+        after = _read_stamp(path)
+        if after is None:  # it never existed, or the item has removed it, as gzip does
+            return None
+        version = FileVersion(path, *after, is_shared=path in self._shared)
+        if before is None:
+            return version._replace(use="created")
+        if (before.num_bytes, before.mtime_ns) != (after.num_bytes, after.mtime_ns):
+            version = version._replace(use="changed")
+        is_shared_output = version.is_shared and version.use == "changed"
+        if is_shared_output or after.num_bytes > MAX_HASHED_BYTES:
+            return version
+        return version._replace(sha256=_hash_file(os.path.abspath(path), after))
+
+
+def split_result(data: bytes) -> tuple[list[FileVersion], bytes]:
+    """Return the file versions and the pickle of a stored result."""
+    if not data.startswith(_MARK):
+        return [], data
+    line, _, pickled = data.partition(b"\n")
+    return [FileVersion(*fields) for fields in json.loads(line.removeprefix(_MARK))], pickled
+
+
+def _read_stamp(path: str) -> _Stamp | None:
+    """Return the size and the times of a regular file, or None for anything else."""
+    try:
+        status = os.stat(path)
+    except (OSError, ValueError):
+        return None
+    return (
+        _Stamp(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        if stat.S_ISREG(status.st_mode)
+        else None
+    )
+
+
+@functools.lru_cache(maxsize=1024)
+def _hash_file(path: str, stamp: _Stamp) -> str:
+    """Return the SHA-256 of a file, or "" if it is unreadable or no longer has this ``stamp``."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        checksum = hashlib.file_digest(file, "sha256").hexdigest()
+        if _read_stamp(path) == stamp:
+            return checksum
+    return ""
