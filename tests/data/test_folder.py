@@ -64,8 +64,10 @@ def workbook(*rows):
 def write(tmp_path):
     def write(files):
         for name, content in files.items():
-            (tmp_path / "in" / name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / "in" / name).write_bytes(content)
+            path = tmp_path / "in" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if not path.exists() or path.read_bytes() != content:  # a planned file must keep its time
+                path.write_bytes(content)
         return str(tmp_path / "in")
 
     return write

@@ -136,6 +136,21 @@ def test_input_that_crosses_the_size_limit_is_read_again_in_both_directions(rows
     assert texts() == ["another large one"]
 
 
+def test_edit_of_a_file_that_an_option_names_reruns_the_job(rows):
+    rows.write_text("text,url\none,https://a.org/\ntwo,https://b.org/\n")
+    Path("banned.txt").write_text("a.org\n")
+    Path("recipe.yaml").write_text(RECIPE.replace("[]", "[{kind: url, domains_path: banned.txt}]"))
+    invoke(RUN)
+    Path("banned.txt").touch()
+    assert "changed" not in invoke(RUN)
+    Path("banned.txt").write_text("b.org\n")
+    assert "the domains_path of the job first has changed" in invoke("resume run", code=1)
+    invoke(RUN)
+    assert texts() == ["one"]
+    invoke("resume run --keep-old-inputs")
+    assert texts() == ["two"]
+
+
 def test_input_that_an_earlier_job_writes_is_listed_when_its_reader_starts(rows, tmp_path):
     script = {"entry": "tokenmill.mapping.script.run", "layout": "gang", "resources": {"tasks": 1}}
     script["config"] = {"command": ["cp", "rows/a.csv", "rows/b.csv"]}

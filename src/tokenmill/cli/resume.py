@@ -279,10 +279,9 @@ def _list_jobs_with_resume_input(overrides: Sequence[str]) -> tuple[str, ...]:
 
 
 def _check_frozen_code(run_dir: str, overrides: Sequence[Override], resumption: Resumption) -> None:
-    """Check changes to a training job against frozen code from an older release.
+    """Refuse changes to a training job whose frozen code is from an older release.
 
-    Options that the old code does not know are refused. Other changes get a warning, since the old code may
-    restart the training from the beginning.
+    That code lacks some options, and restarts the training from the beginning after most other changes.
     """
     has_old_code = lacks_module(run_dir, history.__name__)
     kinds = read_kinds(read_run(run_dir)) if has_old_code else {}
@@ -300,10 +299,8 @@ def _check_frozen_code(run_dir: str, overrides: Sequence[Override], resumption: 
         raise ConfigError(what, where=run_dir, fix=fix)
     changes_config = any(path[:1] == ("config",) for path in paths)
     if changes_config:
-        print_warning(
-            "warning: the run's frozen code is from a release that restarts training after most config "
-            f"changes. To be sure that training continues from its checkpoint, stop now and {fix}"
-        )
+        what = "the run's frozen code is from a release that restarts training after most config changes"
+        raise ConfigError(what, where=run_dir, fix=fix)
 
 
 def _without_earlier_stops(recipe: Recipe, overrides: Sequence[str]) -> Recipe:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from tokenmill import storage
 from tokenmill.inputs.finder import input_home
 from tokenmill.listing import samples
 from tokenmill.listing.locations import list_input
@@ -14,6 +15,7 @@ from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.files.places import replace_paths, split_move
 from tokenmill.run_folder.graph import content_key, source_of
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.option_files import find_option_files
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, RESUME_INPUT, TOKENIZER_INPUTS
 from tokenmill.run_folder.listings import InputListing
 from tokenmill.run_folder.reading import (
@@ -44,14 +46,15 @@ They are listed by name because users of a checkout add their own files to that 
 """
 
 
-_InputKind = Literal["data", "model", "adapter", "tokenizer"]
+_InputKind = Literal["data", "model", "adapter", "tokenizer", "option"]
 
 
 @dataclass(frozen=True)
 class GivenInput:
-    """A recipe input that consists of paths or URLs."""
+    """A recipe input that consists of paths or URLs, or a local file that a job's option names."""
 
     name: str
+    """The subject of messages, such as "inputs.rows"."""
     paths: tuple[str, ...]
     kind: _InputKind
 
@@ -73,13 +76,18 @@ def find_inputs(recipe: Recipe, run_url: str) -> tuple[dict[str, GivenInput], li
         paths = tuple(path for part in (source, *source.parts) for path in part.paths) if source else ()
         if not paths:
             continue
-        given = GivenInput(name, paths, _find_kind(job_input_names))
+        given = GivenInput(f"inputs.{name}", paths, _find_kind(job_input_names))
         # Checkpoints change without an edit: training adds new ones, and `gc` removes their optimizer state.
         holds_weights = given.kind == "model" or job_input_names & {"checkpoints", RESUME_INPUT}
         if (holds_weights and any(map(parse_job_path, paths))) or all(map(_is_shipped, paths)):
             exempt.append(given)
         else:
             compared.setdefault(content_key(replace_paths(paths, first_paths)), given)
+    for job in recipe.jobs:
+        for path, option in find_option_files(job).items():
+            if os.path.exists(storage.local_path(path)) and not _is_shipped(path):
+                given = GivenInput(f"the {option} of the job {job.name}", (path,), "option")
+                compared.setdefault(content_key([replace_paths(path, first_paths)]), given)
     return compared, exempt
 
 

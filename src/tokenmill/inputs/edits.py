@@ -174,7 +174,7 @@ class _Comparison:
         return replace(self._recipe, contents=contents)
 
     def _find_label(self, key: str) -> str | None:
-        """Return what stands for an input's content in the run: a digest, and possibly that of a listing."""
+        """Return the label of an input's content in the run: a digest, and possibly that of a listing."""
         return self._recipe.edits.get(key, self._first.get(key))
 
     def _find_recorded(self, key: str) -> str | None:
@@ -224,7 +224,7 @@ class _Comparison:
     def _follow_input(self, key: str, digest: str, begun: Sequence[JobFolder]) -> None:
         """Compare one input with the record, choose its listing, and update the recipe if it was edited.
 
-        ``digest`` stands for its current content, and the jobs ``begun`` have work on the recorded content.
+        ``digest`` is that of its current content, and the jobs ``begun`` have work on the recorded content.
         """
         given = self._inputs[key]
         listing = self._listings[key]
@@ -265,11 +265,11 @@ class _Comparison:
         self._replaced[key] = self._find_label(key) or _UNKNOWN
         self._first.setdefault(key, _UNKNOWN)
         self._pins[given.paths] = self._listings[key].current
-        self._report_edit(f"inputs.{given.name}", ", ".join(given.paths))
+        self._report_edit(given.name, ", ".join(given.paths))
         self._recipe = _with_content(self._recipe, key, label, self._first)
 
     def _label_listing(self, key: str, digest: str) -> str:
-        """Return a new label for the current files, which ``digest`` does not tell from the old ones."""
+        """Return a new label for the current files, which ``digest`` cannot identify."""
         rows = [self._find_label(key), *((file.url, file.version) for file in self._listings[key].files)]
         return f"{digest} {hashlib.sha256(ascii(rows).encode()).hexdigest()}"
 
@@ -311,7 +311,7 @@ class _Comparison:
         elif self._is_requeued:
             keeper = "a requeued job"
         elif not certain:
-            keeper = "the run, which has not recorded enough to tell,"
+            keeper = "the run, which has recorded only sizes,"
         elif options.is_resume and (is_readable or given.kind == "model"):
             keeper = "`resume`"
         else:
@@ -320,7 +320,7 @@ class _Comparison:
         if changes:
             has_changed = "has changed" if certain else "may have changed"
             self._warn(
-                f"inputs.{given.name} {has_changed} ({_describe(changes)}), but {keeper} keeps to the files "
+                f"{given.name} {has_changed} ({_describe(changes)}), but {keeper} keeps to the files "
                 f"that were listed first. For the current files, pass {_NEW_OPTION}"
             )
 
@@ -336,7 +336,7 @@ class _Comparison:
         else:
             fix += f"to keep the results from the earlier files, {self._advise_keeping(key, changes)}"
         return InputChangedError(
-            f"inputs.{given.name} has changed since the job {begun[0].job.name} read it",
+            f"{given.name} has changed since the job {begun[0].job.name} read it",
             where=f"{', '.join(given.paths):.200}",
             expected="the files that the run has used so far",
             got=_describe(changes),
@@ -377,7 +377,7 @@ class _Comparison:
                 f"if they were only touched, add {_KEEP_OPTION}" if keeps_touched else "restore them"
             )
             raise InputChangedError(
-                f"inputs.{given.name} has changed, and jobs still need its earlier files",
+                f"{given.name} has changed, and jobs still need its earlier files",
                 where=_describe(changes) or ", ".join(given.paths),
                 got=f"jobs that are new, changed, unfinished or released: {names}",
                 fix=f"{how_to_keep}; to use the current files, pass {_NEW_OPTION} instead",
@@ -416,7 +416,7 @@ class _Comparison:
         else:
             return False
         self._keep_files(key, changes, begun)
-        self._warn(f"inputs.{given.name} has changed, but {keeper} keeps the results from the old files")
+        self._warn(f"{given.name} has changed, but {keeper} keeps the results from the old files")
         return True
 
     def _pin_exempt_inputs(self) -> None:
@@ -551,8 +551,8 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
     """Raise InputChangedError if the edits in a recipe would restart work that is costly to redo.
 
     ``recipe`` is the result of ``follow_edits``. An unfinished training job always counts as costly, unless
-    ``has_asked`` says that the user has agreed to restart it. After an edit of code or of a model, a job on
-    large data and a job that writes outside the run count too.
+    ``has_asked`` says that the user has agreed to restart it. After an edit of code, a model or an option's
+    file, a job on large data and a job that writes outside the run count too.
     """
     run_url = storage.absolute(run_dir)
     before = with_recorded_edits(recipe, run_url)
@@ -564,7 +564,7 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
     edited_code = [
         f"the code of the job {job.name}" for job in recipe.jobs if code_key(job.name) in edited_keys
     ]
-    is_code_or_model = bool(edited_code) or any(given.kind == "model" for given in inputs)
+    is_code_or_model = bool(edited_code) or any(given.kind in ("model", "option") for given in inputs)
     for folder in _list_replaced_work(before, recipe, run_url):
         if is_training(folder) and not has_manifest(folder.url):
             if has_asked:
@@ -579,7 +579,7 @@ def refuse_costly_restart(recipe: Recipe, run_dir: str, *, has_asked: bool = Fal
         how_to_keep = f"add {_KEEP_OPTION}"
         if any(find_pending_readers(before, given.paths, run_url) for given in inputs):
             how_to_keep = "restore the earlier files"
-        files = [f"inputs.{given.name} ({', '.join(given.paths):.200})" for given in inputs]
+        files = [f"{given.name} ({', '.join(given.paths):.200})" for given in inputs]
         raise InputChangedError(
             f"files have changed, so {work} would restart from the beginning",
             where=", ".join([*files, *edited_code]),
@@ -617,9 +617,9 @@ def _refuse_missing_work(recipe: Recipe, name: str, paths: tuple[str, ...], run_
     """
     reads = match_readers(run_url, paths)
     folders = [node.folder for node in lay_out(recipe, run_url).values()]
-    if not any(is_job(folder.url) and reads(folder.sources) and not is_fresh(folder) for folder in folders):
+    if not any(is_job(folder.url) and reads(folder) and not is_fresh(folder) for folder in folders):
         raise InputChangedError(
-            f"the run has no results from the earlier files of inputs.{name} with these options",
+            f"the run has no results from the earlier files of {name} with these options",
             where=", ".join(paths),
             fix=f"omit {_KEEP_OPTION}, or restore the earlier files",
         )
@@ -633,11 +633,11 @@ def _refuse_lost_work(given: GivenInput, run_dir: str, before: str | None, how_t
     """
     reads = match_readers(run_dir, given.paths)
     for job, folder in folders_of(run_dir).items():
-        if not reads(folder.sources) or is_fresh(folder):
+        if not reads(folder) or is_fresh(folder):
             continue
         if has_manifest(folder.url) or has_checkpoints(folder) or len(folder.sources) > 1 or before == LARGE:
             raise InputChangedError(
-                f"inputs.{given.name} has changed since the job {job} read it",
+                f"{given.name} has changed since the job {job} read it",
                 where=", ".join(given.paths),
                 expected="the files that the run has used so far",
                 fix=f"to rerun its jobs on the current files, add {_NEW_OPTION}; "

@@ -30,6 +30,7 @@ from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.latest import pinned
 from tokenmill.run_folder.files.paths import is_run, split_job_url
 from tokenmill.run_folder.jobs.job import Result
+from tokenmill.run_folder.jobs.option_files import JOB_OUTPUT_PREFIX
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = [
@@ -50,7 +51,6 @@ In a checkout it is reached through symlinks.
 """
 FETCH_RUN = ".fetch"
 """Run folder of ``tokenmill fetch``, within the folder that it fills."""
-_JOB_OUTPUT_PREFIX = "input:"
 """Prefix of a path that another job of the recipe will write."""
 _input_home = ContextVar("input_home", default=HOME)
 
@@ -73,7 +73,7 @@ def check_files(value: Any, place: Place) -> None:
         is_path = (
             item.name.endswith("_path")
             and isinstance(field_value, str)
-            and not field_value.startswith(_JOB_OUTPUT_PREFIX)
+            and not field_value.startswith(JOB_OUTPUT_PREFIX)
         )
         if is_path and field_value and storage.is_local(field_value) and not storage.list_files(field_value):
             raise InputError(

@@ -36,7 +36,6 @@ __all__ = [
     "files_of_paths",
     "list_input",
     "read_pin",
-    "write_pins",
 ]
 
 Listing = Mapping[str, Sequence[FileInfo]]
@@ -281,11 +280,6 @@ def files_of_paths(texts: Sequence[str], name: str, run_url: str = "") -> list[I
 def is_local_input(text: str) -> bool:
     """Return whether an input path names only local files. A paths file may list remote ones."""
     return storage.is_local(text) and not crawl.is_paths_file(split_options(text)[0])
-
-
-def needs_pin(text: str) -> bool:
-    """Return the opposite of ``is_local_input``."""
-    return not is_local_input(text)
 
 
 def read_pin(run_url: str, text: str) -> list[FileInfo]:

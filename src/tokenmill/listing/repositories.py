@@ -4,7 +4,7 @@
 task gets whole repositories, and a plan does not grow with the number of their files.
 
 Archives and *row files* (such as JSONL or Parquet) are entries too. Any other file outside a repository is a
-*stray*, and is left out unless the input has nothing else.
+*stray*, such as the script that has downloaded the rest, and is left out unless the input has nothing else.
 """
 
 import contextlib
@@ -65,7 +65,7 @@ def list_repositories(location: str) -> list[FileInfo]:
     """Return the checkouts, source trees, archives and row files at a local path or glob.
 
     Raises:
-        InputError: a folder cannot be read.
+        InputError: a folder cannot be read, or most of its files would be left out.
     """
     path = str(storage.local_path(location))
     finder = _Finder()
@@ -80,11 +80,25 @@ def list_repositories(location: str) -> list[FileInfo]:
     if is_single_entry:
         _warn_if_mostly_rows(entries[0])
     if entries and finder.strays:
-        _log.warning(
-            "warning: %s: skipping files that are outside any repository or archive (%d): %s",
-            *(location, len(finder.strays), ", ".join(finder.strays[:_MAX_SHOWN])),
-        )
+        _check_strays(location, entries, finder.strays)
     return files
+
+
+def _check_strays(location: str, entries: list[str], strays: list[str]) -> None:
+    """Refuse a folder that is mostly loose files, since it is probably a project. Warn of a few strays."""
+    shown = ", ".join(strays[:_MAX_SHOWN])
+    if len(strays) > len(entries) and not any(map(is_checkout, entries)):
+        raise InputError(
+            "most files of the folder are outside any repository or archive, and would be left out",
+            where=location,
+            got=f"{len(strays):,} such files: {shown}",
+            fix="to read the folder as one project, put an empty .gitignore next to these files; "
+            "to leave them out, name the archives, tables or subfolders with a glob",
+        )
+    _log.warning(
+        "warning: %s: skipping files that are outside any repository or archive (%d): %s",
+        *(location, len(strays), shown),
+    )
 
 
 def commit_of(version: str) -> str:

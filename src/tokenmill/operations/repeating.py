@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.base.environment import use_variable, variable
-from tokenmill.errors import ConfigError, IdentityError
+from tokenmill.errors import ConfigError, IdentityError, StorageError
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import write_private
 from tokenmill.executors.frozen.software import (
@@ -194,7 +194,12 @@ def _limit_permissions(run_url: str, new_url: str) -> None:
         try:
             folder.chmod(mode & ~excess_permissions)
         except OSError as error:
-            _log.warning("%s remains accessible to more accounts than %s: %s", new_url, run_url, error)
+            raise StorageError(
+                "the new folder is open to more accounts than the run, and its mode cannot be changed",
+                where=new_url,
+                got=str(error),
+                fix="choose a --run-dir that does not exist yet",
+            ) from error
 
 
 def _add_local_data(software: RunSoftware, folder: Path) -> None:

@@ -64,7 +64,7 @@ class InputChange:
     - different: the content is known to differ.
     - touched: only the modification time or the ETag differs, and no checksum is known.
     - superseded: the input now names other files, but this one is still readable, as at an old Hub commit.
-    - suspected: the plan has recorded too little to tell.
+    - suspected: the plan has recorded too little to decide.
     """
 
     def __str__(self) -> str:

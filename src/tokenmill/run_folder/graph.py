@@ -34,6 +34,7 @@ from tokenmill.run_folder.files.paths import (
 )
 from tokenmill.run_folder.files.places import describe_place, replace_paths
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.option_files import find_option_files
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TASKS_OPTION, declare_kind, writes_outside
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
@@ -132,7 +133,7 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
 
 
 def _select_edits(recipe: Recipe, job: Job, first_paths: Mapping[str, str]) -> dict[str, str]:
-    """Return the digests of in-place edits to a job's models, to its code, and to its ancestors' code.
+    """Return the digests of in-place edits to a job's models, option files, code and ancestors' code.
 
     Jobs that it waits for without reading their output count too, since a script passes on its results
     outside the run folder.
@@ -149,6 +150,10 @@ def _select_edits(recipe: Recipe, job: Job, first_paths: Mapping[str, str]) -> d
         parts = _list_identity_parts(recipe, reference, first_paths) if reference in recipe.inputs else []
         if parts and parts[-1].startswith(MODEL_PREFIX):
             edits[MODEL_PREFIX + name] = parts[-1]
+    for path in find_option_files(job):
+        key = content_key([replace_paths(path, first_paths)])
+        if key in recipe.edits:
+            edits[key] = recipe.edits[key]
     return edits
 
 

@@ -6,7 +6,7 @@ run continues with. ``inputs.edits`` decides what a command does about a change,
 the result.
 
 The files of a small local input are hashed, so a file that was only touched or copied is no change. A file of
-a large input costs one ``stat``. If only its modification time differs, nobody but the user can tell whether
+a large input costs one ``stat``. If only its modification time differs, only the user knows whether
 its content is the same.
 """
 

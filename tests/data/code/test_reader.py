@@ -309,6 +309,14 @@ def test_git_clone_of_a_dataset_is_read_as_rows_rather_than_as_a_repository(tmp_
     assert [each.id for each in read(folder)] == ["team/tool/a.py"]
 
 
+def test_folder_of_mostly_loose_source_files_is_refused_until_it_is_marked_as_a_project(tmp_path):
+    folder = write_tree(tmp_path / "tool", {"a.py": CODE, "b.py": CODE, "cases.parquet": ""})
+    with pytest.raises(InputError, match="would be left out"):
+        read(folder)
+    (folder / ".gitignore").touch()
+    assert {"tool/a.py", "tool/b.py"} <= {each.id for each in read(folder)}
+
+
 def test_folder_of_rows_mistaken_for_a_repository_logs_a_warning_with_a_glob(tmp_path, caplog):
     folder = write_tree(tmp_path / "rows", {"Makefile": "", "0.jsonl": json.dumps(V1)})
     read(folder)

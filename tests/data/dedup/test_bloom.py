@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import logging
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -41,6 +40,12 @@ PortFiles = Callable[[Task, str], list[Path]]
 MakeTask = Callable[..., Task]
 EXACT = BloomConfig(ngram_words=3, expected_items=10_000, false_positive_rate=1e-9)
 SMALL = replace(EXACT, expected_items=600, false_positive_rate=0.3)
+
+
+@pytest.fixture
+def _allow_overfull(monkeypatch):
+    """Let ``SMALL`` be too small for the documents, so that it has many false positives."""
+    monkeypatch.setattr("tokenmill.data.dedup.bloom._MAX_RATE_FACTOR", 10)
 
 
 def texts(seed: int = 0) -> list[str]:
@@ -199,20 +204,17 @@ def test_bloom_dedup_with_a_tiny_error_rate_equals_exact_set_dedup(
 
 
 @pytest.mark.parametrize("config", [SMALL, replace(SMALL, unit="lines"), replace(SMALL, unit="document")])
+@pytest.mark.usefixtures("_allow_overfull")
 def test_sharded_two_pass_bloom_dedup_equals_a_single_shard(
     chain: Chain,
     files: list[Path],
     whole: Whole,
     cut: Cut,
     config: BloomConfig,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Even where the filter errs: it errs alike."""
     pieces = whole(*files)
-    with caplog.at_level(logging.WARNING):
-        one, _ = chain.filter([pieces], config)
-    if config == SMALL:
-        assert "more than the 600 expected" in caplog.text
+    one, _ = chain.filter([pieces], config)
     shards = [[part] for piece in pieces for part in cut(piece, [piece.num_bytes // 3, piece.num_bytes // 2])]
     many, _ = chain.filter(shards, config, chain.fill(shards, config))
     finer, _ = chain.filter([pieces[:1], pieces[1:]], config, chain.fill(shards, config))
@@ -254,6 +256,7 @@ def test_line_hashes_are_equal_only_for_lines_that_are_equal_after_stripping() -
     assert [not value for value in hashes] == [not name for name in names]
 
 
+@pytest.mark.usefixtures("_allow_overfull")
 def test_bloom_dedup_rejects_bad_options_mismatched_sharding_and_damaged_filters(
     chain: Chain, files: list[Path], whole: Whole, cut: Cut, tmp_path: Path
 ) -> None:
@@ -385,6 +388,7 @@ def test_bloom_bit_positions_match_the_hash_formula_in_exact_integers(expected_i
 
 @pytest.mark.parametrize("unit", ["ngrams", "paragraphs", "lines", "document"])
 @pytest.mark.parametrize(("num_ranges", "batch_positions"), [(1, 10**6), (3, 50)])
+@pytest.mark.usefixtures("_allow_overfull")
 def test_sparse_bloom_filters_give_the_same_false_positives_as_one_dense_filter(
     chain, files, whole, cut, monkeypatch, unit, num_ranges, batch_positions
 ):
@@ -462,6 +466,11 @@ def test_mismatched_or_damaged_sparse_bloom_filters_are_rejected(chain, files, w
         filters[0].write_bytes(content)
         with pytest.raises(FormatError, match=message):
             chain.merge(filters, EXACT, 1)
+
+
+def test_bloom_filter_with_twice_its_false_positive_rate_raises_an_error(chain, files, whole):
+    with pytest.raises(ConfigError, match="overfull"):
+        chain.filter([whole(*files)], SMALL)
 
 
 def test_overfull_sparse_bloom_filter_raises_an_error(chain, files, whole):

@@ -76,14 +76,10 @@ __all__ = ["BloomConfig", "BloomFilterConfig", "FillConfig", "run_fill", "run_fi
 
 _MAX_SHOWN = 20
 _SHOWN_CHARACTERS = 300
-_QUIET_RATE_FACTOR = 1.2
-"""Factor by which the false positive rate may exceed the configured one without a warning.
-
-A filter that is just full may exceed its rate by chance, and because its number of hashes is rounded.
-"""
 # A false positive rate is an error if it exceeds both this rate and this multiple of the configured rate.
-_MAX_RATE = 0.01
-_MAX_RATE_FACTOR = 10
+# A filter that is just full exceeds its rate a little, by chance and because its number of hashes is rounded.
+_MAX_RATE = 1e-4
+_MAX_RATE_FACTOR = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -297,11 +293,14 @@ def _read_items(config: FillConfig, task: Task) -> Iterator[tuple[Hashes, int]]:
 
 
 def _report(task: Task, bloom: Bloom) -> None:
-    """Count the filter's items, and warn or fail if its false positive rate is too high."""
+    """Count the filter's items, and fail if its false positive rate is too high."""
     task.counters.add("bloom/items", bloom.num_items - bloom.num_joined)
     rate = bloom.false_positive_rate()
     task.counters.add("bloom/false_positive_rate_max", rate)
-    if rate > max(_MAX_RATE, _MAX_RATE_FACTOR * bloom.config.false_positive_rate):
+    # The rate of a tiny filter varies widely, but is harmless while not even one false positive is expected.
+    num_false_positives = rate * max(bloom.num_items, bloom.config.expected_items)
+    max_rate = max(_MAX_RATE, _MAX_RATE_FACTOR * bloom.config.false_positive_rate)
+    if rate > max_rate and num_false_positives >= 1:
         raise ConfigError(
             "the Bloom filter is overfull: new text would be removed as duplicate",
             where=task.job.name,
@@ -310,17 +309,6 @@ def _report(task: Task, bloom: Bloom) -> None:
             got=f"{bloom.num_items:,} items or more up to this shard, rate {rate:.2g}",
             fix="--set jobs.JOB.config.bloom.expected_items=N, in all jobs of the filter, where N is the "
             "number of documents, lines or n-grams of the whole input",
-        )
-    if bloom.num_items > bloom.config.expected_items:
-        task.log.warning(
-            "the Bloom filter holds %d items, more than the %d expected: its false positive rate is %.2g",
-            bloom.num_items,
-            bloom.config.expected_items,
-            rate,
-        )
-    elif rate > _QUIET_RATE_FACTOR * bloom.config.false_positive_rate:  # sparse filters count no items
-        task.log.warning(
-            "the Bloom filter holds more items than expected: its false positive rate is %.2g", rate
         )
 
 
