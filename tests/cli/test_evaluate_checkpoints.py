@@ -135,18 +135,18 @@ def test_evaluate_applies_the_training_columns_to_all_compared_models():
 
 
 @pytest.mark.parametrize(
-    ("header", "tasks", "is_warned"),
+    ("header", "tasks", "code", "expected"),
     [
-        ("text,team", "test.csv", True),
-        ("text,id", "test.csv", False),
-        ("text,label", "perplexity,test.csv", False),
+        ("text,team", "test.csv", 1, "--completion-column team; to measure the perplexity"),
+        ("text,id", "test.csv", 0, "test_text perplexity"),
+        ("text,label", "perplexity,test.csv", 0, "test_text perplexity"),
     ],
 )
-def test_perplexity_evaluation_warns_when_it_ignores_a_label_column(header, tasks, is_warned, caplog):
+def test_text_file_with_possible_answers_is_scored_by_perplexity_only_on_request(
+    header, tasks, code, expected
+):
     Path("test.csv").write_text(f"{header}\nthe cat sat,pets\n")
-    printed = invoke(f"evaluate router --tasks {tasks} --executor local")
-    assert "test_text perplexity" in printed
-    assert ("--completion-column" in printed + caplog.text) == is_warned
+    assert expected in invoke(f"evaluate router --tasks {tasks} --executor local", code=code)
 
 
 @pytest.mark.slow

@@ -151,7 +151,7 @@ def test_gc_removes_only_stored_in_memory_tables_that_no_run_reads():
         return set(Path("scores/objects").iterdir())
 
     [shared] = evaluate_rows(ROWS[:1])
-    evaluate(tasks=next(shared.glob("*.jsonl")), answers="response", run_dir="beside")
+    evaluate(tasks=next(shared.glob("*.parquet")), answers="response", run_dir="beside")
     [unread] = evaluate_rows(ROWS[:2]) - {shared}
     objects = evaluate_rows(ROWS)
     assert unread.name in invoke("gc", "scores", "--superseded", "--dry-run").stdout

@@ -367,21 +367,6 @@ def test_files_of_the_same_name_are_separate_tasks_named_by_their_folders(server
     assert [(item["task"], item["topic"]) for item in items] == [("a/test", "a"), ("b/test", "b")]
 
 
-def test_text_file_with_possible_answers_is_not_scored_by_perplexity_unasked(tmp_path):
-    write_rows(tmp_path / "tickets.jsonl", [{"text": "Refund?", "label": "billing"}])
-    write_rows(tmp_path / "pages.jsonl", [{"text": "A page.", "url": "https://a.example", "token_count": 3}])
-
-    def find_texts(name, is_asked):
-        files = sort_task_files([str(tmp_path / name)])
-        files.separate_texts(ConversationsConfig(), is_asked=is_asked)
-        return files.texts
-
-    with pytest.raises(InputError, match=r"--completion-column label; .*--tasks perplexity,"):
-        find_texts("tickets.jsonl", is_asked=False)
-    assert find_texts("tickets.jsonl", is_asked=True)
-    assert find_texts("pages.jsonl", is_asked=False)
-
-
 def test_perplexity_fails_if_many_documents_are_unreadable(tmp_path):
     (tmp_path / "pages.jsonl").write_text('{"text": "A page."}\n{"text": "A broken\n')
     with pytest.raises(InputError, match="too many records"):

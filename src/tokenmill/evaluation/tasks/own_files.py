@@ -73,6 +73,8 @@ class TaskFiles:
     shots: list[str] = field(default_factory=list)
     texts: list[str] = field(default_factory=list)
     """Paths of documents whose perplexity is measured."""
+    are_texts_guessed: bool = False
+    """Whether ``texts`` were recognized by their columns, and not declared by the user."""
     formats: dict[str, str] = field(default_factory=dict)
     """Maps file name patterns to the custom task whose rows the files hold."""
     with_trained_columns: set[str] = field(default_factory=set)
@@ -119,9 +121,6 @@ class TaskFiles:
         """Move the paths that hold documents from ``items`` to ``texts``.
 
         ``is_asked`` says whether the user has listed ``perplexity`` among the tasks.
-
-        Raises:
-            InputError: a file may hold documents or questions, or perplexity has no documents.
         """
         manager = TaskManager("", self.formats, {}, list_pieces(self.definitions), (), options)
         prefers_text = is_asked or "text" in options.columns
@@ -146,8 +145,7 @@ class TaskFiles:
             elif pieces:
                 self.texts.append(path)
         self.items = [path for path in self.items if path not in self.texts]
-        if not prefers_text:
-            _refuse_answer_columns(self.texts, options)
+        self.are_texts_guessed = not prefers_text
         if is_asked and not self.texts:
             raise InputError(
                 "perplexity needs documents, but none of the given files contains any",
@@ -212,12 +210,13 @@ def check_task_files(
 
     Raises:
         ConfigError: a judge is unknown, missing or has nothing to judge, or few-shot examples are missing.
-        InputError: rows cannot be read.
+        InputError: rows cannot be read, or a file may hold either documents or questions.
     """
     definitions = list_pieces(files.definitions)
     shots = list_pieces(files.shots)
     options = config.conversations or ConversationsConfig()
     options = replace(options, tool_calls=finds_calls and options.as_chat)
+    _refuse_answer_columns(files, options)
     manager = TaskManager(
         config.suite, config.formats, config.asks, definitions, shots, options, has_model=has_model
     )
@@ -320,9 +319,11 @@ def _refuse_unused_shots(pieces: Sequence[Piece], config: EvaluateConfig, option
         )
 
 
-def _refuse_answer_columns(paths: Sequence[str], options: ConversationsConfig) -> None:
+def _refuse_answer_columns(files: TaskFiles, options: ConversationsConfig) -> None:
     """Raise ``InputError`` for a file that was taken for documents, although a column may hold answers."""
-    for piece in list_pieces(paths):
+    if not files.are_texts_guessed:
+        return
+    for piece in list_pieces(files.texts):
         if not re.search(f"{ROW_FORMAT}$", piece.name):
             continue
         names = dict.fromkeys(name for row in read_first_rows(piece, options) for name in row)
