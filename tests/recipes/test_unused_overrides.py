@@ -37,6 +37,7 @@ def test_later_steps_replace_an_earlier_override_with_a_note(overrides):
         (["benchmarks.limit=5", "benchmarks.suite=instruct"], []),
         (["benchmarks.limit=5"], ["benchmarks.suite=instruct"]),
         ([EPOCHS, "jobs.sft.config.num_steps=0"], []),
+        (["benchmarks.judge=number", "benchmarks.trained_prompt=false"], []),
         ([], [STEPS, EPOCHS]),
     ],
 )

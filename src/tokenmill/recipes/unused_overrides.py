@@ -19,6 +19,8 @@ __all__: list[str] = []
 _EPOCHS_FIX = (
     "remove it, and set the length with --steps N; or, in a new run, count epochs by adding --steps 0"
 )
+_SHARED_BENCHMARK_OPTIONS = ("judge", "trained_prompt")
+"""Options of ``benchmarks`` whose flags also apply to the training and validation rows."""
 _WARMUP_FIX = "remove it, and set the warm-up with --warmup-steps N"
 
 
@@ -54,7 +56,8 @@ def _refuse_unused_benchmark_options(benchmarks: object, overrides: Sequence[Ove
     for override in reversed(overrides):
         if override.path in (("benchmarks", "suite"), ("benchmarks", "tasks")):
             return
-        if override.path[0] == "benchmarks" and len(override.path) > 1:
+        section, *keys = override.path
+        if section == "benchmarks" and keys and keys[0] not in _SHARED_BENCHMARK_OPTIONS:
             raise ConfigError(
                 f"{override.key} would have no effect, since no benchmark is scored",
                 fix="remove it, or choose benchmarks with --suite NAME",

@@ -147,7 +147,9 @@ def test_resume_without_a_terminal_restarts_training_only_with_a_flag():
 def test_resume_names_added_data_as_the_reason_to_restart_training():
     start("sft", "--stop-at-step 2")
     shutil.copy("rows.jsonl", "more.jsonl")
-    assert "its input examples has changed" in tokenmill("resume run --data rows.jsonl more.jsonl")
+    assert "its input examples has changed" in tokenmill(
+        "resume run --data rows.jsonl more.jsonl --use-new-inputs"
+    )
 
 
 def test_inspect_search_on_a_training_run_reports_that_it_has_no_documents():
