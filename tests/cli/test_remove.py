@@ -324,8 +324,16 @@ def test_remove_keeps_the_duplicate_at_another_url_and_lists_files_it_cannot_edi
 
 
 def test_remove_lists_user_added_files_in_formats_that_it_does_not_search(run):
-    added = [f"jobs/{folders_of(str(run))['clean'].folder_name}/notes.rst", "mine/notes", "rows.xlsx"]
-    for path in [*added, "output_files/0.path", "api_key", ".DS_Store", "mine/Thumbs.db"]:
+    added = [f"jobs/{folders_of(str(run))['clean'].folder_name}/notes.rst", "mine/notes"]
+    added += ["pickles/a-1.items", "rows.xlsx"]
+    for path in [
+        *added,
+        "pickles/a.function",
+        "output_files/0.path",
+        "api_key",
+        ".DS_Store",
+        "mine/Thumbs.db",
+    ]:
         (run / path).parent.mkdir(exist_ok=True)
         (run / path).write_text(SECRET)
     assert [file["path"] for file in remove(run, "--text", SECRET)["left"]] == added
@@ -631,9 +639,10 @@ def test_training_branched_from_a_checkpoint_also_needs_consent_after_a_removal(
 @pytest.mark.not_quick
 def test_repeated_run_lists_only_the_removals_it_applied_and_finds_its_renamed_original(tmp_path):
     run = start(tmp_path, only("clean"), make_pages())
-    for site in ("site1.test", "site2.test"):
+    # The second removal comes after the repetition has begun, which is then refused.
+    for site, code in (("site1.test", 0), ("site2.test", 1)):
         remove(run, "--domain", site, "--yes")
-        invoke("repeat", run, "--run-dir", tmp_path / "b", "--executor", "local")
+        invoke("repeat", run, "--run-dir", tmp_path / "b", "--executor", "local", code=code)
     moved = run.rename(run.with_name("moved"))
     [record] = remove(tmp_path / "b")["removals"]
     assert (record["domains"], record["num_documents"], record["origin"]) == (["site1.test"], 0, str(moved))

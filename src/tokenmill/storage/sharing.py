@@ -41,6 +41,8 @@ _RESULT_PATH = re.compile(rf"jobs(/[^/]+(/(data|progress)(/.+)?)?)?|(latest|{OBJ
 """Matches a run's results and the folders that lead to them, relative to the run folder."""
 _MAP_RESULT_PATH = re.compile(r"jobs/[^/]+/(data/results/.+\.bin|progress/mapped(/.+)?)")
 """Matches the results of a map, which are pickles with captured output."""
+_CODE_COPY_PATH = re.compile(r"code(/(?!site$)[^/]+)?|sources(/.+)?")
+"""Matches the copies of the user's modules, which ``executors.frozen`` gives the modes of the originals."""
 _runs_by_folder: dict[str, str] = {}
 """The run folder around each folder that this process has written to, to save lookups."""
 
@@ -63,6 +65,8 @@ def _find_allowed_bits(path: str) -> int:
         return 0o777
     path_in_run = path[len(run) + 1 :]
     if _RESULT_PATH.fullmatch(path_in_run) and not _MAP_RESULT_PATH.fullmatch(path_in_run):
+        return 0o777
+    if _CODE_COPY_PATH.fullmatch(path_in_run):
         return 0o777
     try:
         mode = os.stat(run).st_mode

@@ -75,7 +75,8 @@ _JOB_KINDS: dict[Kind, str] = {
 }
 """Patterns for the paths inside a job folder. The first pattern that matches gives the file's kind."""
 _RUN_STATE = (
-    rf"{_RUN_KINDS['other']}|(alerts|allocations|controllers|output_files|torchrun|{PICKLES})/.*"
+    rf"{_RUN_KINDS['other']}|(alerts|allocations|controllers|output_files|torchrun)/.*"
+    rf"|{PICKLES}/(?!.*\.items$).*"  # the items of a map may be documents
     r"|\.shared-with-group|api_key"
 )
 """Matches the paths outside job folders where tokenmill keeps its own state, in any format."""
