@@ -237,8 +237,8 @@ def test_read_documents_warns_or_raises_on_broken_records():
     with pytest.raises(FormatError, match="max_broken_share=1"):
         list(tokenmill.read_documents("rows.jsonl", text_key="body"))
     with pytest.warns(UserWarning, match=r"could not be read: 1; the first is .*rows\.jsonl"):
-        documents = tokenmill.read_documents("rows.jsonl", text_key="body", max_broken_share=0.5)
-        assert [document.text for document in documents] == ["a", "b"]
+        documents = list(tokenmill.read_documents("rows.jsonl", text_key="body", max_broken_share=0.5))
+    assert [document.text for document in documents] == ["a", "b"]
     with pytest.raises(FormatError):
         list(tokenmill.read_documents("rows.jsonl", text_key="body", on_broken="stop"))
     Path("rows.jsonl").write_text('{"body": "a"}\n')

@@ -32,7 +32,7 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def select(source, target):
+def select(source, target="out.csv"):
     Path("select.yaml").write_text(RECIPE)
     tokenmill.run("select.yaml", "run", data=source, executor="local", quiet=True)
     write_output_file("run", target, keeps_columns=True)
@@ -87,6 +87,16 @@ def test_empty_csv_result_has_the_header_of_the_input(rows):
 def test_unnamed_index_of_a_data_frame_is_no_column():
     pq.write_table(pa.table({"text": ["a"], "n": [1], "__index_level_0__": [7]}), "in.parquet")
     assert select("in.parquet", "out.csv") == "text,n\na,1\n"
+
+
+@pytest.mark.parametrize("other", [0.5, None])
+def test_nan_and_null_of_a_parquet_file_stay_apart(other):
+    nan = float("nan")
+    table = pa.table({"text": ["a"] * 10, "share": [nan, other] * 5, "vector": [[other], [nan, 1.0]] * 5})
+    pq.write_table(table, "in.parquet")
+    select("in.parquet")
+    write_output_file("run", "out.parquet", keeps_columns=True)
+    assert repr(pq.read_table("out.parquet").to_pylist()) == repr(table.to_pylist())
 
 
 def test_parquet_batches_are_limited_by_their_decoded_size():

@@ -61,7 +61,7 @@ class RowLayout(NamedTuple):
     has_text_cells: bool = False
     """Whether the text was joined by ``formats.text_cells``, and not by ``formats.earlier_rows``."""
     nan_columns: tuple[str, ...] = ()
-    """The Parquet or Arrow columns that had a NaN in the row's batch. A NaN is stored as null."""
+    """The Parquet or Arrow columns in which a null among floats stands for NaN, which JSON lacks."""
     escaped: tuple[str, ...] = ()
     """The CSV columns whose cell or name was escaped with an apostrophe (see ``formats.formulas``)."""
     big_integers: tuple[str, ...] = ()

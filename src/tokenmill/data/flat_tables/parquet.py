@@ -36,8 +36,9 @@ Each Arrow array has an overhead that its reported size leaves out.
 """
 
 
-def _build_column(values: Sequence[Any], column: ColumnPlan) -> Any:
-    return build_array(values, orjson.loads(column.arrow_type), None if column.is_declared else format_cell)
+def _build_column(values: Sequence[Any], column: ColumnPlan, *, has_nan: bool = False) -> Any:
+    spell = None if column.is_declared else format_cell
+    return build_array(values, orjson.loads(column.arrow_type), spell, has_nan=has_nan)
 
 
 def _find_feature(kind: DeclaredType) -> Any:
@@ -65,7 +66,10 @@ def convert_to_arrow(batches: Sequence[RowBatch], plan: TablePlan) -> Any:
         arrays = []
         for batch in batches:
             array = batch.arrays.get((name, column.arrow_type))  # the survey may have built it already
-            arrays.append(_build_column(plan.read_values(batch, name), column) if array is None else array)
+            if array is None:
+                has_nan = name in batch.types.nan_columns
+                array = _build_column(plan.read_values(batch, name), column, has_nan=has_nan)
+            arrays.append(array)
         columns[name] = arrow.chunked_array(arrays or [_build_column([], column)])
     table = arrow.table(columns)
     return table.combine_chunks() if len(batches) > _MAX_CHUNKS else table
@@ -112,7 +116,7 @@ def _group_parts(parts: Iterable[Any], group_bytes: int) -> Iterator[list[Any]]:
 
 
 def describe_type_changes(survey: TableSurvey) -> list[str]:
-    """Return a note for each column whose type changes in Parquet, or whose NaN values become null."""
+    """Return a note for each column whose type changes in Parquet."""
     if not survey.columns:
         return []
     plan = survey.make_plan()
@@ -129,8 +133,6 @@ def describe_type_changes(survey: TableSurvey) -> list[str]:
             notes.append(f"the column {name} has values without a common type, which are written as strings")
         elif any(split_type(kind)[0] == "feature" for kind in declared) and not _find_feature(planned):
             notes.append(f"the column {name} loses its Hugging Face datasets feature, such as class names")
-        if column.has_lost_nan:
-            notes.append(f"NaN in the column {name} is written as null")
     return notes
 
 

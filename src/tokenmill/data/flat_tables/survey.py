@@ -9,7 +9,7 @@ import contextlib
 import datetime
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 import orjson
@@ -104,8 +104,6 @@ class ColumnSurvey:
     """The types that the values had in their files, as in ``RowLayout.types``. "" means an unknown type."""
     has_misfit: bool = False
     """Whether some value cannot be written with its declared type."""
-    has_lost_nan: bool = False
-    """Whether the column has a null where its source file may have had a NaN."""
 
     @property
     def kind(self) -> ColumnType:
@@ -119,7 +117,6 @@ class ColumnSurvey:
         self.cell_type = "string" if cell_type == "json" else cell_type
         self.declared |= other.declared
         self.has_misfit |= other.has_misfit
-        self.has_lost_nan |= other.has_lost_nan
 
     def list_declared(self) -> list[DeclaredType]:
         """Return the types that the column had in the files that declare types."""
@@ -196,7 +193,6 @@ class TableSurvey:
             found.declared.add(declared)
         if declared and self.depth == "arrays":
             found.has_misfit = not _try_array(batch, name, declared)
-            found.has_lost_nan = name in batch.types.nan_columns and _has_null(batch.columns[name])
         return found
 
     def add_column(self, name: str, found: ColumnSurvey) -> None:
@@ -234,14 +230,9 @@ class TableSurvey:
         survey = cls()
         survey.num_rows = record["num_rows"]
         for name, values in record["columns"]:
-            survey.add_column(name, ColumnSurvey(**values | {"declared": set(values["declared"])}))
+            known = {item.name: values[item.name] for item in fields(ColumnSurvey) if item.name in values}
+            survey.add_column(name, ColumnSurvey(**known | {"declared": set(values["declared"])}))
         return survey
-
-
-def _has_null(value: Any) -> bool:
-    if isinstance(value, dict):
-        return any(map(_has_null, value.values()))
-    return any(map(_has_null, value)) if isinstance(value, list | tuple) else value is None
 
 
 def _try_array(batch: RowBatch, name: str, declared: str) -> bool:
@@ -250,7 +241,9 @@ def _try_array(batch: RowBatch, name: str, declared: str) -> bool:
     The Arrow array is cached in the batch for the writer.
     """
     try:
-        batch.arrays[name, declared] = build_array(batch.columns[name], orjson.loads(declared))
+        batch.arrays[name, declared] = build_array(
+            batch.columns[name], orjson.loads(declared), has_nan=name in batch.types.nan_columns
+        )
     except ValueError:
         return False
     return is_writable(declared)

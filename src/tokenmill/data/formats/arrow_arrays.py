@@ -11,6 +11,7 @@ characters, so the values are checked first. It would also import pandas, which 
 
 import array
 import itertools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -30,20 +31,23 @@ _TYPE_CODES = {"b": "int8", "i": "int32", "q": "int64", "Q": "uint64", "d": "dou
 """The Arrow type for each type code of Python's ``array`` module."""
 
 
-def build_array(values: Sequence[Any], kind: DeclaredType, spell: Spell | None = None) -> Any:
+def build_array(
+    values: Sequence[Any], kind: DeclaredType, spell: Spell | None = None, *, has_nan: bool = False
+) -> Any:
     """Convert JSON values to an Arrow array of a given type.
 
     Args:
         values: the cells of a column.
         kind: the type. In it, ``json`` means values of mixed types, which become strings.
         spell: formats the values of type ``json``, and the non-string values of type ``string``.
+        has_nan: whether a null among floats stands for NaN.
 
     Raises:
         ValueError: a value does not fit the type, or the type is not supported.
     """
     arrow = optional("pyarrow", "writing tables")
     try:
-        return _ArrayBuilder(arrow, spell).build(values, kind)
+        return _ArrayBuilder(arrow, spell, has_nan).build(values, kind)
     except (arrow.ArrowException, TypeError, OverflowError) as error:
         raise ValueError(str(error)) from error
 
@@ -71,7 +75,8 @@ def _map_non_null(function: Callable[[Any], Any], values: Sequence[Any]) -> list
 class _ArrayBuilder:
     """Builds Arrow arrays recursively. Raises TypeError for a value that does not fit its type."""
 
-    def __init__(self, arrow: Any, spell: Spell | None) -> None:
+    def __init__(self, arrow: Any, spell: Spell | None, has_nan: bool) -> None:
+        self._has_nan = has_nan
         self._arrow = arrow
         self._spell = spell
 
@@ -142,6 +147,8 @@ class _ArrayBuilder:
             packed = self._pack_numbers(values, "Q" if name == "uint64" else "q")
         elif types.is_floating(kind):
             _check_classes(values, float, int, str)  # infinity is stored as a text
+            if self._has_nan:
+                values = [math.nan if value is None else value for value in values]
             packed = self._pack_numbers(_map_non_null(float, values), "d")
         else:
             _check_classes(values, str)

@@ -12,6 +12,7 @@ from tokenmill.native import optional
 __all__: list[str] = []
 
 _BATCH_BYTES = 4 << 20
+_MAX_BATCH_BYTES = 2 * _BATCH_BYTES
 _MAX_ROWS = 1024
 _FIRST_STEP_ROWS = 8
 _MAX_STEP_ROWS = 256
@@ -33,7 +34,7 @@ def read_group_batches(table: Any, index: int, columns: Sequence[str]) -> Iterat
         steps.append(step)
         num_rows += step.num_rows
         num_bytes += step_bytes
-        if num_rows >= max_rows or num_bytes >= 2 * _BATCH_BYTES:
+        if num_rows >= max_rows or num_bytes >= _MAX_BATCH_BYTES:
             yield from _join_steps(steps)
             steps = []
             num_rows = 0
@@ -56,26 +57,35 @@ def _join_steps(steps: Sequence[Any]) -> Iterator[Any]:
 
 
 def cut_batch(batch: Any) -> Iterator[Any]:
-    """Yield slices of a valid record batch, none of which is much larger than 4 MB unless it is one row."""
+    """Yield slices of a valid record batch, each of which is one row or within ``_MAX_BATCH_BYTES``."""
     for start in range(0, batch.num_rows, _MAX_ROWS):
         yield from _halve(batch.slice(start, _MAX_ROWS))
 
 
 def _halve(batch: Any) -> Iterator[Any]:
-    if batch.num_rows == 1 or sum(map(_measure_column, batch.columns)) <= 2 * _BATCH_BYTES:
+    if batch.num_rows == 1 or _is_small(batch):
         yield batch
         return
     yield from _halve(batch.slice(0, batch.num_rows // 2))
     yield from _halve(batch.slice(batch.num_rows // 2))
 
 
-def _measure_column(column: Any) -> int:
-    """Return a column's decoded size in bytes. Each row of a categorical gets a copy of its text."""
+def _is_small(batch: Any) -> bool:
+    """Return whether a batch's decoded values are within ``_MAX_BATCH_BYTES``."""
     types = optional("pyarrow", "reading tables").types
-    if not types.is_dictionary(column.type):
-        return int(column.nbytes)
-    kind = column.type.value_type
-    if not (types.is_string(kind) or types.is_large_string(kind) or types.is_binary(kind)):
-        return int(column.indices.nbytes)
+    categoricals = [index for index, kind in enumerate(batch.schema.types) if types.is_dictionary(kind)]
+    # The size of the buffers is quick to get, but includes the rows outside a slice.
+    if not categoricals and batch.get_total_buffer_size() <= _MAX_BATCH_BYTES:
+        return True
+    num_bytes = batch.nbytes
+    for column in map(batch.column, categoricals):
+        num_bytes += _measure_categories(column) - column.dictionary.nbytes
+    return bool(num_bytes <= _MAX_BATCH_BYTES)
+
+
+def _measure_categories(column: Any) -> int:
+    """Return the bytes of a categorical's texts, of which each row gets its own copy."""
+    if str(column.type.value_type).removeprefix("large_") not in ("string", "binary"):
+        return 0
     compute = optional("pyarrow.compute", "reading tables")
     return int(compute.sum(compute.binary_length(column.dictionary).take(column.indices)).as_py() or 0)

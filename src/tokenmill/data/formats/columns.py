@@ -16,6 +16,7 @@ a job must keep the old behaviour, so that all its shards agree.
 import contextlib
 import difflib
 import errno
+import functools
 import io
 import math
 import operator
@@ -390,7 +391,8 @@ def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[Read
     # Build all documents at once if the batch allows that, since row by row is slower.
     columns_by_name = dict(zip(names, columns, strict=True))
     positions = range(row, row + batch.num_rows)
-    if not is_uniform(columns_by_name, source):
+    has_null_beside_nan = any(_has_null(columns_by_name[name]) for name in source.layout.nan_columns)
+    if has_null_beside_nan or not is_uniform(columns_by_name, source):
         if raw_texts:
             columns_by_name[text_key] = [data.decode() for data in raw_texts]
         yield from _build_row_by_row(columns_by_name, positions, source)
@@ -502,6 +504,11 @@ def _pack_strings(column: Any) -> PackedTexts:
 def _build_row_by_row(columns: Columns, positions: range, source: ReadContext) -> Iterator[Document]:
     """Yield a document for each row separately, counting the rows that have unreadable values."""
     has_bad_values = any(_BAD in column for column in columns.values())
+
+    @functools.cache
+    def with_nan_in(names: tuple[str, ...]) -> ReadContext:
+        return replace(source, layout=source.layout._replace(nan_columns=names))
+
     for row, record in zip(positions, list_records(columns, len(positions)), strict=True):
         if has_bad_values and _BAD in record.values():
             bad_columns = [name for name, item in record.items() if item is _BAD]
@@ -511,7 +518,12 @@ def _build_row_by_row(columns: Columns, positions: range, source: ReadContext) -
         if isinstance(metadata, str) and (source.form != "rows" or LAYOUT_KEY in metadata):
             record["metadata"] = object_of(metadata)
         original_cells = None if metadata is None else {"metadata": metadata}
-        document = source.document(record, row, "row", original_cells)
+        row_source = source
+        if source.layout.nan_columns:  # in a row without a NaN, a null must stay null
+            row_source = with_nan_in(
+                tuple(name for name in source.layout.nan_columns if _has_nan([record[name]]))
+            )
+        document = row_source.document(record, row, "row", original_cells)
         if document is not None:
             yield document
 
@@ -555,6 +567,12 @@ def _has_nan(values: Collection[Any]) -> bool:
     if set(map(type, values)).isdisjoint((list, dict)):
         return any(map(operator.ne, values, values))  # only NaN differs from itself
     return any(_has_nan(_list_items(value)) for value in values)
+
+
+def _has_null(values: Collection[Any]) -> bool:
+    if None in values:
+        return True
+    return any(_has_null(_list_items(value)) for value in values if isinstance(value, list | dict))
 
 
 def _list_items(value: Any) -> Collection[Any]:
