@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 from chat_models import TEMPLATES
 from safetensors.torch import load_file, save_file
-from training_programs import write_tokens
+from training_programs import SHA256, VOCAB_SIZE, write_tokens
 from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.inputs.model_digests import ModelDigests
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.tokens.shards import ShardWriter
 
 pytestmark = pytest.mark.not_quick
 
@@ -389,6 +390,24 @@ def test_raising_num_steps_after_a_code_edit_does_not_reuse_the_old_checkpoint()
     longer = "run train.yaml --set train.num_steps=3"
     assert "the unfinished training job train would restart" in start(longer, code=1)
     assert "continues" not in start(f"{longer} --use-new-inputs")
+    start(longer, "new")
+    assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
+
+
+@pytest.mark.slow
+def test_raising_num_steps_on_replaced_tokens_of_the_same_size_does_not_reuse_the_old_checkpoint():
+    def write(first_id):
+        writer = ShardWriter(vocab_size=VOCAB_SIZE, tokenizer_sha256=SHA256, end_id=0)
+        for _ in range(200):
+            writer.add(list(range(first_id, first_id + 20)))
+        with Path("a.tokens").open("wb") as file:
+            writer.write(file)
+
+    write(1)
+    start("run train.yaml")
+    write(21)
+    longer = "run train.yaml --set train.num_steps=3"
+    start(longer)
     start(longer, "new")
     assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
 

@@ -60,6 +60,7 @@ def _find_changes(recorded: Mapping[str, Any], job: Job) -> dict[str, tuple[Any,
     """Return the (old, new) values of the settings in which a job differs from its record, by dotted key."""
     changes = find_differences(recorded["config"], job.config, missing=_NOT_SET)
     changes.pop(TASKS_OPTION, None)
+    changes.pop("endpoint.revision", None)  # ``model_servers`` describes a replaced model
     changes |= find_differences(recorded["inputs"], job.inputs, "inputs", missing=_NOT_SET)
     changes.pop(f"inputs.{RESUME_INPUT}", None)  # ``resuming.given`` describes that checkpoint
     recorded_sharding = {"sample": {}} | recorded["sharding"]

@@ -18,13 +18,15 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.listing.locations import list_input, read_pin
 from tokenmill.listing.repositories import commit_of
-from tokenmill.run_folder.files.paths import parse_job_path
-from tokenmill.run_folder.graph import Node
+from tokenmill.run_folder.files.paths import is_run, parse_job_path
+from tokenmill.run_folder.files.places import replace_paths
+from tokenmill.run_folder.graph import Node, content_key
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.plan import Plan, load_header
 from tokenmill.run_folder.jobs.ports import NAMED_INPUTS
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reading import read_run
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import checksum_of, has_tag, is_same_version, size_of
 
@@ -59,7 +61,7 @@ class InputChange:
     predicate: str
     """The change in words that follow the URL in a sentence, such as "is new"."""
     kind: Literal["new", "gone", "different", "touched", "superseded", "suspected"]
-    """What is known about the change:
+    """The kind of change. Apart from new and deleted files, there are these:
 
     - different: the content is known to differ.
     - touched: only the modification time or the ETag differs, and no checksum is known.
@@ -87,11 +89,9 @@ def find_input_changes(folder: JobFolder, *, with_missing: bool = False) -> list
     changes = []
     for paths in dict.fromkeys(paths for source in folder.sources.values() for paths in list_paths(source)):
         planned = read_planned_files(folder, paths)
-        current = [
-            file
-            for path in paths
-            for file in (list_input(path) if storage.is_local(path) else read_pin(folder.run_url, path))
-        ]
+        current = []
+        for path in paths:
+            current += list_input(path) if storage.is_local(path) else read_pin(folder.run_url, path)
         if planned and current:
             changes += compare_files(planned, current, folder)
     return [change for change in changes if with_missing or change.kind not in ("gone", "superseded")]
@@ -189,6 +189,24 @@ def is_unchanged(file: FileInfo, recorded_version: str) -> bool:
     """Return whether a listed file is known to be at a version that a plan has recorded."""
     recorded = FileInfo(url=file.url, num_bytes=size_of(recorded_version) or 0, version=recorded_version)
     return _compare_file(recorded, file, math.inf) is None
+
+
+def differ_by_edit(folder: JobFolder, other: JobFolder) -> bool:
+    """Return whether two jobs of a run have planned the same files with different content.
+
+    A new modification time alone counts only if the run has followed an edit of that input.
+    """
+    run = read_run(folder.run_url) if is_run(folder.run_url) else {}
+    edits = run.get("recipe", {}).get("edits", {})
+    for name, source in folder.sources.items():
+        if not source.paths or name in NAMED_INPUTS:
+            continue
+        is_edited = content_key(replace_paths(source.paths, run.get("first_paths", {}))) in edits
+        for first, second in zip(_read_planned(folder, name), _read_planned(other, name), strict=False):
+            is_certain = is_edited or (checksum_of(first.version) and checksum_of(second.version))
+            if is_certain and not is_same_version(first.version, second.version):
+                return True
+    return False
 
 
 def check_input_versions(task: Task) -> None:
