@@ -162,7 +162,7 @@ def test_map_names_what_changed_in_the_function_and_the_suggested_version_keeps_
 
     # With the suggested version, item 1 keeps its old result and only item 2 runs the new code.
     assert call(changed, [1, 2], version=version) == [7, 107]
-    assert "keeps them after a change of the variable A" in capsys.readouterr().err
+    assert "after a change of the variable A" in capsys.readouterr().err
 
 
 def test_map_with_a_fixed_version_keeps_results_after_their_class_is_edited():

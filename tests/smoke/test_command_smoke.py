@@ -472,7 +472,8 @@ def test_smoke_test_advises_to_delete_only_the_files_that_it_has_created():
         "import os\nos.remove('out/rotated.pt')\n"
         "for name in ('old', 'new'):\n    open(f'out/{name}.pt', 'w').write('test')"
     )
-    output = smoke_test("--", "nice", "python", "train.py", "--output=out")
+    assert "would overwrite the weights" in smoke_test(*TRAIN, "--output=out", code=1)
+    output = smoke_test("--", "nice", "python", "train.py", "--model=out")
     assert "not checked before the start: train.py" in output
     assert "the command names existing weights: out/old.pt, out/rotated.pt." in output
     assert "were DELETED or renamed: out/rotated.pt. Check" in output

@@ -38,7 +38,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, kw_only=True)
 class ChangeOptions:
-    """What the user has said about changed inputs, and how messages spell the two options."""
+    """The options for changed inputs, and their spelling in messages."""
 
     keeps_old: bool = False
     uses_new: bool = False

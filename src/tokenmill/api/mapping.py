@@ -370,10 +370,10 @@ def prepare_call(map_run: MapRun, executor: Executor, output: Output, *, may_wri
             _store(map_run, run_url, own_jobs.values(), new_items)
         storage.write_atomic(command.recipe, command.text.encode())
         earlier.retry_failures(resumed)
-        for config in own_jobs.values() if earlier.missing else []:
-            map_run.record.add_call(
-                map_run.surroundings, config.digest, has_results=earlier.has_results(resumed)
-            )
+        if earlier.missing:
+            [config] = own_jobs.values()
+            has_results = earlier.has_results(resumed)
+            map_run.record.add_call(map_run.surroundings, config.digest, has_results=has_results)
         map_run.record.save(run_url, map_run.config.function_digest)
     if earlier.done:
         _note_kept_version(map_run)

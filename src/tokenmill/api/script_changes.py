@@ -27,7 +27,7 @@ JOB = "script"
 
 @dataclass(frozen=True, kw_only=True)
 class RepeatOptions:
-    """What the user has said about running a finished command again."""
+    """The options that decide whether a finished command runs again."""
 
     again: bool = False
     keeps_old: bool = False

@@ -14,6 +14,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.script_history import is_written_by_run
 from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
 from tokenmill.run_folder.graph import Node, code_key, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
@@ -43,7 +44,9 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
             # An unfinished script resumes by itself.
             changed_files = script.list_changes() + script.list_doubtful_configs() if folder.done() else []
         else:
-            digests = _select_code(modules.digests(job, recipe.jobs))
+            digests = _omit_written_files(
+                modules.digests(job, recipe.jobs), modules, run_url, nodes[job.name]
+            )
             if not digests:
                 continue
             changed_files = _find_changes(_locate_work(nodes[job.name], run_url), digests)
@@ -67,12 +70,18 @@ def with_label(recipe: Recipe, job: str, label: str) -> Recipe:
     return replace(recipe, edits={key: value for key, value in edits.items() if value})
 
 
-def _select_code(digests: Mapping[str, str]) -> Mapping[str, str]:
-    """Keep only the digests of code, and leave out the data files next to the modules.
-
-    The job itself may write those files, so a change in them only causes a warning.
-    """
-    return {name: digests[name] for name in digests if name.endswith(".py") or name.startswith("__main__.")}
+def _omit_written_files(
+    digests: Mapping[str, str], modules: UserModules, run_url: str, node: Node
+) -> Mapping[str, str]:
+    """Leave out the digests of the changed data files that the run's own jobs have written, such as a log."""
+    changed = _find_changes(_locate_work(node, run_url), digests)
+    written = {
+        name
+        for name in changed
+        for path in modules.list_data_files()
+        if path.endswith(f"/{name}") and (path.endswith(".log") or is_written_by_run(run_url, path))
+    }
+    return {name: digest for name, digest in digests.items() if name not in written}
 
 
 def _locate_work(node: Node, run_url: str) -> JobFolder:
@@ -110,7 +119,9 @@ def _choose_label(
     def locate(label: str) -> JobFolder:
         return lay_out(with_label(recipe, job.name, label), run_url)[job.name].folder
 
-    digest = hashlib.sha256(storage.dump_json(sorted(digests.items()))).hexdigest()
+    # Data files are no part of a label, so that the labels of stored runs are found again.
+    code = [pair for pair in digests.items() if pair[0].endswith(".py") or pair[0].startswith("__main__.")]
+    digest = hashlib.sha256(storage.dump_json(sorted(code))).hexdigest()
     # Do not return to earlier results outside the run, because later code may have overwritten them.
     if not (job.kind.writes_outside or job.kind.role == "script"):
         for label in ("", digest):

@@ -113,8 +113,10 @@ def list_jobs(run_url: str, call: MapConfig, item_digests: bytes) -> list[MapJob
 
 def read_stored_keys(run_url: str, function_digest: str) -> set[bytes]:
     """Return the keys of the items of all jobs of a function."""
+    if not is_run(run_url):
+        return set()
     keys = set()
-    for folder in list_job_folders(run_url) if is_run(run_url) else []:
+    for folder in list_job_folders(run_url):
         with skip_if_damaged(folder.url):
             if folder.job.config.get("function_digest") == function_digest:
                 config = yaml_values.build(MapConfig, folder.job.config, folder.url)

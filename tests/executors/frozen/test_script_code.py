@@ -147,8 +147,9 @@ def test_editing_a_file_that_a_script_job_uses_is_detected_as_a_code_change(
         ("conf/optimizer/adam.yaml", "change", "doubtful"),
         ("configs/logs/a.json", "change", "doubtful"),
         ("config.yaml", "change", "doubtful"),
-        ("experiments/small.yaml", "doubtful", "doubtful"),
-        ("model.json", "doubtful", ""),
+        ("used_config.yaml", "change", ""),
+        ("experiments/small.yaml", "doubtful", ""),
+        ("model.json", "doubtful", "doubtful"),
         ("scores_1.json", "", ""),
         ("seed1/config.yaml", "", ""),
         ("lightning_logs/version_0/hparams.yaml", "", ""),
@@ -165,7 +166,7 @@ def test_edit_of_a_config_that_the_command_does_not_name_is_told_from_an_output(
             ["change"] * len(code.list_changes()) + ["doubtful"] * len(code.list_doubtful_configs())
         )
 
-    write("util.py", "open(f'{folder}/config.yaml', 'w')")
+    write("util.py", "load('config.yaml', 'model.json')\nsave(f'{folder}/config.yaml', 'used_config.yaml')")
     write("best/model.safetensors")
     write(name, "1")
     executions.run()

@@ -33,8 +33,7 @@ FAILURES = ("killed rank", "exception")
 RESUMED = {"starts": "2", "result": "whole", "exit code": "0"}
 DIFFERENCES = (
     Difference("counts as interrupted, whatever it returns, and starts again", KINDS, STOPS, RESUMED),
-    Difference("a faulty script on several nodes starts three times", ("gang",), FAILURES, {"starts": "3"}),
-    Difference("and so does a killed function", ("function",), ("killed rank",), {"starts": "2"}),
+    Difference("a killed function gets one more try", ("function",), ("killed rank",), {"starts": "2"}),
     Difference("A map with a failed item exits with code 1", ("command",), FAILURES, {"exit code": "1"}),
     Difference(
         "a mapped function must ask for it", ("function",), ("time limit", "preemption"), {"signals": "TERM"}

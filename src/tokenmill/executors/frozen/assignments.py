@@ -193,7 +193,8 @@ def _walk_import(node: ast.AST) -> Iterator[ast.AST]:
     """Yield the nodes that run when a statement is imported, which leaves out the bodies of functions."""
     yield node
     is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    for child in getattr(node, "decorator_list", ()) if is_function else ast.iter_child_nodes(node):
+    children = getattr(node, "decorator_list", ()) if is_function else ast.iter_child_nodes(node)
+    for child in children:
         yield from _walk_import(child)
 
 

@@ -271,7 +271,7 @@ class UserModules:
         if path not in self._needs:
             source = self._files[path].data
             imports, literals = _names_in(source, package)
-            data_files = _named_files(os.path.dirname(path), literals) if _READS_FILES.search(source) else []
+            data_files = _named_files(self._files[path], literals) if _READS_FILES.search(source) else []
             self._needs[path] = ([*imports, *_dotted_names(sorted(literals))], data_files)
         return self._needs[path]
 
@@ -423,19 +423,21 @@ def _imports(node: ast.AST, package: str) -> list[str]:
     return []
 
 
-def _named_files(folder: str, texts: Iterable[str]) -> list[str]:
-    """Return the small files under ``folder`` whose path is one string literal, or two joined."""
+def _named_files(module: SourceFile, texts: Iterable[str]) -> list[str]:
+    """Return the small files under a module's folder whose path is one string literal, or two joined."""
+    folder = os.path.dirname(module.path)
     names = [text for text in texts if _FILE_NAME.fullmatch(text) and ".." not in text]
     folders = [folder, *filter(os.path.isdir, (os.path.join(folder, name) for name in names))]
     paths = {os.path.normpath(os.path.join(base, name)) for base in folders for name in names if "." in name}
-    return sorted(path for path in paths if os.path.isfile(path) and _may_be_copied(path))
+    return sorted(path for path in paths if os.path.isfile(path) and _may_be_copied(path, module))
 
 
-def _may_be_copied(path: str) -> bool:
+def _may_be_copied(path: str, module: SourceFile) -> bool:
     """Return whether a data file is small and not secret, so that it may go into a snapshot.
 
-    Other users can read a snapshot, and it is never removed.
+    Other users can read a snapshot, unless the module that names the file is private. It is never removed.
     """
     status = os.stat(path)
     is_hidden = os.path.basename(path).startswith(".")
-    return status.st_size <= MAX_DATA_BYTES and not is_private(status) and not is_hidden
+    is_secret = is_private(status) and not is_private(module.status)
+    return status.st_size <= MAX_DATA_BYTES and not is_secret and not is_hidden

@@ -6,6 +6,7 @@ asks this module what the change of such a file means:
     conf/optimizer/adam.yaml, or params.yaml next to the code    an edit: the command runs again
     the same files, if they changed while the script ran         doubtful: the user must decide
     results.json, or a file that the code opens for writing      an output: nothing runs
+    any other file, if it changed while the script ran           an output, unless the code loads it
     any other file, such as model.json                           doubtful
     a file below outputs/ or lightning_logs/                     never compared
 
@@ -35,6 +36,7 @@ _OUTPUT_WORD = re.compile(
     re.IGNORECASE,
 )
 _WRITES = re.compile(rb"""["'][wax]b?\+?["']|dump|save|write|to_json|to_yaml|\btee\b|\s>""")
+_READS = re.compile(rb"open\(|load|read")
 _RECIPE = re.compile(rb"""\bentry"?: *["']?tokenmill\.""")
 
 
@@ -49,7 +51,7 @@ def is_recipe(data: bytes) -> bool:
 
 
 def _classify_folder(path: str) -> Literal["configs", "outputs", ""]:
-    """Return what the folders above a file hold, by the outermost one with a telling name.
+    """Return what the folders above a file hold, by the outermost name that shows it.
 
     >>> _classify_folder("conf/logs/a.yaml"), _classify_folder("out/conf/a.yaml"), _classify_folder("a.yaml")
     ('configs', 'outputs', '')
@@ -107,19 +109,23 @@ def judge_change(
     is_config = is_in_config_folder(path) or (is_next_to_code and names_config(name))
     if is_config and not has_changed_in_job:
         return "edit"
-    writing_lines = _find_writing_lines(name, code)
-    if is_config:  # scripts often save a copy under the same name elsewhere, so the whole path must match
+    lines = _find_lines(name, code)
+    writing_lines = [line for line in lines if _WRITES.search(line)]
+    is_loaded = any(_READS.search(line) for line in lines if line not in writing_lines)
+    if is_config:
+        # Scripts often save a copy of their config under the same name, in another folder.
         opens_file = re.compile(rb"""(open\(|Path\(|>|\btee) *["']?""" + re.escape(os.fsencode(path)))
-        return "output" if any(map(opens_file.search, writing_lines)) else "doubtful"
-    if writing_lines or name in map(os.path.basename, outputs):
-        return "output"
-    if name.endswith(".json"):  # results are usually JSON, and configs that users edit are usually not
-        return "output" if has_changed_in_job or _OUTPUT_WORD.search(name) else "doubtful"
-    return "output" if has_changed_in_job and _OUTPUT_WORD.search(name) else "doubtful"
+        is_only_written = bool(writing_lines) and not (is_loaded or is_in_config_folder(path))
+        is_output = is_only_written or any(map(opens_file.search, writing_lines))
+    elif writing_lines or name in map(os.path.basename, outputs):
+        is_output = True
+    else:
+        is_named_as_result = name.endswith(".json") and bool(_OUTPUT_WORD.search(name))
+        is_output = not is_loaded and (has_changed_in_job or is_named_as_result)
+    return "output" if is_output else "doubtful"
 
 
-def _find_writing_lines(name: str, code: Iterable[bytes]) -> list[bytes]:
-    """Return the lines of code that name a file and seem to write something."""
+def _find_lines(name: str, code: Iterable[bytes]) -> list[bytes]:
+    """Return the lines of code that contain the name of a file."""
     encoded = os.fsencode(name)
-    lines = (line for text in code if encoded in text for line in text.splitlines())
-    return [line for line in lines if encoded in line and _WRITES.search(line)]
+    return [line for text in code if encoded in text for line in text.splitlines() if encoded in line]

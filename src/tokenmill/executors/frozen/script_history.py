@@ -99,6 +99,14 @@ def _is_same_execution(first: Job, second: Job) -> bool:
     return has_same_command and first.config.get("repetition", 0) == second.config.get("repetition", 0)
 
 
+def is_written_by_run(run_url: str, path: str) -> bool:
+    """Return whether a file was last written while any job of a run was running."""
+    status = os.stat(path)
+    urls = (locate_job_folder(run_url, name) for name in list_folder_names(run_url))
+    periods = (period for url in urls if is_job(url) for period in _read_periods(JobFolder(url)))
+    return any(period.has_written(status) for period in periods)
+
+
 def _read_periods(folder: JobFolder) -> list[Period]:
     """Return the periods in which a job's attempts ran.
 

@@ -172,6 +172,12 @@ def find_named_files(command: Sequence[str], folder: str) -> dict[str, NamedFile
     return files
 
 
+def list_output_paths(command: Sequence[str], folder: str) -> list[str]:
+    """Return the values that follow an option such as ``--output_dir`` or ``--save`` in a command."""
+    named = (NamedFile(path=value, option=option) for option, value in _list_arguments(command, folder))
+    return [file.path for file in named if file.is_named_as_output]
+
+
 def _list_arguments(command: Sequence[str], folder: str) -> list[tuple[str, str]]:
     """Return each word of a command and of its shell code as (option, value), where the option may be "".
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from tokenmill.config.values import build
+from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
 from tokenmill.mapping.restarts import fill_arguments, find_checkpoint
 from tokenmill.mapping.script import ScriptConfig
@@ -76,7 +77,13 @@ class ScriptTest:
                 "Leave these counts out, since tokenmill gives them to the launcher"
             )
             return
-        # This is no reason to refuse, since the weights may be the script's input.
+        if weights := self._search.select_output_weights(files_before):
+            raise ConfigError(
+                "the smoke test would overwrite the weights in the script's output folder",
+                where=_name_files(weights),
+                fix="point the script at another output folder for the test",
+            )
+        # Other weights are no reason to refuse, since they are usually the script's input.
         if weights := self._search.select_named_weights(files_before):
             self._announce(
                 f"WARNING: the command names existing weights: {_name_files(weights)}. "

@@ -10,6 +10,7 @@ import re
 from collections import deque
 from collections.abc import Iterable, Iterator
 
+from tokenmill.executors.frozen.scripts import list_output_paths
 from tokenmill.mapping.script import ScriptConfig
 
 __all__: list[str] = []
@@ -32,6 +33,7 @@ class FileSearch:
         self._folder = config.working_dir
         self._pattern = os.path.expanduser(config.checkpoint)
         self._named_paths = [word.rpartition("=")[2] for word in config.command[1:]]
+        self._output_paths = list_output_paths(config.command, config.working_dir)
 
     def read_times(self) -> FileTimes:
         """Return the files that exist now."""
@@ -59,7 +61,14 @@ class FileSearch:
 
     def select_named_weights(self, paths: Iterable[str]) -> list[str]:
         """Return the files of weights that the command names, or that are in a folder which it names."""
-        named = [os.path.join(self._folder, path) for path in self._named_paths if path]
+        return self._select_weights(paths, self._named_paths)
+
+    def select_output_weights(self, paths: Iterable[str]) -> list[str]:
+        """Return the files of weights that the command names with an option such as ``--output_dir``."""
+        return self._select_weights(paths, self._output_paths)
+
+    def _select_weights(self, paths: Iterable[str], named_paths: Iterable[str]) -> list[str]:
+        named = [os.path.join(self._folder, path) for path in named_paths if path]
         prefixes = tuple(self._shorten(path) + os.sep for path in named)
         weights = filter(_WEIGHTS_NAME.search, paths)
         return sorted(path for path in weights if (path + os.sep).startswith(prefixes))
