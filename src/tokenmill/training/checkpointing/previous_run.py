@@ -38,6 +38,7 @@ from tokenmill.checkpoint.index import (
 )
 from tokenmill.config.values import build
 from tokenmill.errors import FormatError, StorageError
+from tokenmill.run_folder.changes import differ_by_edit
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.jobs.plan import load_header
@@ -221,7 +222,7 @@ def _has_same_inputs(own: JobFolder, other: JobFolder) -> bool:
     if other.sources != own.sources:
         return False
     if other.plan_inputs == own.plan_inputs:
-        return True
+        return not differ_by_edit(own, other)
     return differ_by_removals(*(load_header(folder.at("plan.jsonl"))["files"] for folder in (other, own)))
 
 
