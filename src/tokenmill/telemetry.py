@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 __all__ = [
     "STATUS_SECONDS",
@@ -97,15 +97,15 @@ class Report:
             {"kind": "table", "title": title, "columns": list(columns), "rows": [list(row) for row in rows]}
         )
 
-    def note(self, title: str, *texts: str, kind: Literal["note", "warning"] = "note") -> None:
-        """Add sentences for the reader, as a table with one column that is named ``kind``.
+    def note(self, title: str, *texts: str) -> None:
+        """Add sentences for the reader, as a table with one column.
 
         >>> report = Report()
-        >>> report.note("Data", "Few rows.", kind="warning")
+        >>> report.note("Data", "Few rows.")
         >>> report.figures
-        [{'kind': 'table', 'title': 'Data', 'columns': ['warning'], 'rows': [['Few rows.']]}]
+        [{'kind': 'table', 'title': 'Data', 'columns': ['note'], 'rows': [['Few rows.']]}]
         """
-        self.table(title, columns=[kind], rows=[[text] for text in texts])
+        self.table(title, columns=["note"], rows=[[text] for text in texts])
 
     def warn(self, title: str, *texts: str) -> None:
         """Add warnings, which reach the terminal whatever their title. Without texts it adds nothing.

@@ -26,7 +26,7 @@ from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.files import format_files
-from tokenmill.operations.report_sections.protection import HITS_TITLE, UNCHECKED_TITLE
+from tokenmill.operations.report_sections.protection import HITS_TITLE
 from tokenmill.operations.report_sections.run_warnings import count_skipped
 from tokenmill.operations.sweep import list_winners, print_sweep
 from tokenmill.operations.tables import (
@@ -70,7 +70,6 @@ _ALWAYS_SHOWN_TABLES = (
     *_SCORE_TABLES,
     "Quality buckets",
     "Agreement with ",
-    UNCHECKED_TITLE,
     HITS_TITLE,
     "Options of ",
     "Held-out loss before",

@@ -20,7 +20,6 @@ from tokenmill.telemetry import Report
 __all__: list[str] = []
 
 HITS_TITLE = "Blocklist hits in "
-UNCHECKED_TITLE = "Unchecked documents in "
 _CAUSES_AND_FIXES = {
     "no_licence": ("the metadata has no licence", "Name its key in the block's option licence_key."),
     "no_origin": (
