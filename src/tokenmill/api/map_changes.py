@@ -163,11 +163,10 @@ def _with_newest_keys(call: MapCall, stored_keys: set[bytes], *, needs_results: 
         return call
     if needs_results:
         newest = call.with_keys(keys)
-        for job in list_jobs(call.run_url, newest.config, newest.item_digests):
-            for index, outcome in job.read_outcomes():
-                if outcome.kind == RecordKind.RESULT:
-                    previous_keys.pop(index, None)
-        keys = [previous_keys.get(index, key) for index, key in enumerate(keys)]
+        jobs = list_jobs(call.run_url, newest.config, newest.item_digests)
+        outcomes = (pair for job in jobs for pair in job.read_outcomes())
+        done = {index for index, outcome in outcomes if outcome.kind == RecordKind.RESULT}
+        keys = [key if index in done else previous_keys.get(index, key) for index, key in enumerate(keys)]
     return call.with_keys(keys)
 
 

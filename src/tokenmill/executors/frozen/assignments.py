@@ -163,15 +163,15 @@ class ModuleState:
         """Yield the generators that a module seeds when it is imported, and that the function uses."""
         names = self._used_names - self._reseeded
         uses_default_generator = "random" in names and _GENERATOR_CLASSES.isdisjoint(names)
-        for module, body in self._bodies.items():
-            for statement in body:
-                match statement:
-                    case ast.Assign([ast.Name(name)], ast.Call() as call) if call.args or call.keywords:
-                        if name in names and is_generator(vars(sys.modules[module]).get(name)):
-                            yield f"{module}.{name}"
-                    case ast.Expr(ast.Call(ast.Attribute(owner, "seed"), [_])) if uses_default_generator:
-                        if "random" in _list_names([owner]):
-                            yield f"{ast.unparse(owner)} (seeded in {module})"
+        statements = ((module, statement) for module, body in self._bodies.items() for statement in body)
+        for module, statement in statements:
+            match statement:
+                case ast.Assign([ast.Name(name)], ast.Call() as call) if call.args or call.keywords:
+                    if name in names and is_generator(vars(sys.modules[module]).get(name)):
+                        yield f"{module}.{name}"
+                case ast.Expr(ast.Call(ast.Attribute(owner, "seed"), [_])) if uses_default_generator:
+                    if "random" in _list_names([owner]):
+                        yield f"{ast.unparse(owner)} (seeded in {module})"
 
 
 def _parse_module(name: str) -> list[ast.stmt]:
