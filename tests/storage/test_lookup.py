@@ -135,7 +135,7 @@ def test_umask_is_overridden_only_in_group_shared_folder(
     old = os.umask(0o077)
     try:
         if is_marked:
-            storage.share_with_group(str(run))
+            storage.make_run_folder(str(run))
         storage.write_atomic(str(run / "a/b/c"), b"")
     finally:
         os.umask(old)

@@ -50,7 +50,7 @@ def test_records_are_private_unless_the_user_has_set_up_a_folder_for_a_group(
 ):
     Path(made).mkdir(parents=True)
     Path(made).chmod(made_mode)
-    storage.share_with_group("runs/a")
+    storage.make_run_folder("runs/a")
     for path in (*PRIVATE_PATHS, RESULT, "../outside.json"):
         storage.write_atomic(f"runs/a/{path}", b"")
     assert read_mode("runs/a") & 0o777 == run_mode & 0o777

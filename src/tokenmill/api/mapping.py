@@ -456,7 +456,7 @@ def _note_kept_version(map_run: MapRun) -> None:
 
 def _store(map_run: MapRun, run_url: str, own: Iterable[MapConfig], new_items: NewItems | None) -> None:
     """Write the pickled function, and the items of a new job, to the run folder."""
-    storage.share_with_group(run_url)
+    storage.make_run_folder(run_url)
     pickled_batches = []
     if new_items and not storage.exists(batches.items_url(run_url, new_items.config)):
         items = [map_run.items[index] for index in new_items.indices]

@@ -172,7 +172,7 @@ def begin_repetition(run_url: str, new_url: str) -> None:
     """
     choices = read_record(run_url).choices
     record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
-    storage.share_with_group(new_url)
+    storage.make_run_folder(new_url)
     _limit_permissions(run_url, new_url)
     write_record(new_url, record, is_first=True)
     record_repeated_revisions(run_url, new_url)

@@ -78,6 +78,7 @@ __all__ = [
     "list_uploads",
     "local_path",
     "make_folders",
+    "make_run_folder",
     "open_input",
     "publish_once",
     "read_bytes",
@@ -89,7 +90,6 @@ __all__ = [
     "s3_of",
     "setting",
     "sha256_of",
-    "share_with_group",
     "sync_names",
     "web_client_of",
     "write_atomic",
@@ -547,7 +547,7 @@ def _storage_errors(url: str, action: str) -> Iterator[None]:
         ) from error
 
 
-def share_with_group(url: str) -> None:
+def make_run_folder(url: str) -> None:
     """Create a local run folder, whose records are private unless the folder is open to its group.
 
     Raises:
@@ -555,11 +555,11 @@ def share_with_group(url: str) -> None:
     """
     if is_local(url):
         with _storage_errors(url, "write to a folder"):
-            sharing.share(_path_of(url))
+            sharing.make_run_folder(_path_of(url))
 
 
 def make_folders(path: str) -> None:
-    """Create a local folder and its parents, with the permissions of ``share_with_group``."""
+    """Create a local folder and its parents, with the permissions of ``make_run_folder``."""
     sharing.make_folders(path)
 
 

@@ -1,9 +1,9 @@
 """Set the permissions in a run folder: private by default, or shared with a Unix group.
 
 A run's records, pickles and logs may hold a secret, such as a signed URL or the output of a script. So
-``share`` creates a run folder with mode 0700. The user may have made the folder, so it also leaves a marker
-file, below which ``choose_mode`` and ``make_folders`` close everything to other accounts, except the results
-of jobs. Those follow the umask.
+``make_run_folder`` creates a run folder with mode 0700. The user may have made the folder, so it also
+leaves a marker file, below which ``choose_mode`` and ``make_folders`` close everything to other accounts,
+except the results of jobs. Those follow the umask.
 
 A run folder is open to its group if the group may write to it, or may enter it and it has the setgid bit::
 
@@ -11,8 +11,8 @@ A run folder is open to its group if the group may write to it, or may enter it 
     mkdir -m 2750 RUN    2750    records 0640    results 0644
 
 Files are replaced and never edited in place, so a colleague who continues a run needs to write to every
-folder and to read every file. ``share`` leaves a second marker in a folder that its group may write to. Below
-that marker, ``make_folders`` and ``share_file`` grant those permissions whatever the umask is.
+folder and to read every file. ``make_run_folder`` leaves a second marker in a folder that its group may write
+to. Below that marker, ``make_folders`` and ``share_file`` grant those permissions whatever the umask is.
 """
 
 import contextlib
@@ -26,7 +26,7 @@ import stat
 from tokenmill.storage import lookup
 from tokenmill.storage.names import JOB_YAML, OBJECTS, PICKLES, RECORD_JSON, RUN_JSON
 
-__all__ = ["make_folders", "missing_permission", "share", "share_file", "user_name"]
+__all__ = ["make_folders", "missing_permission", "share_file", "user_name"]
 
 _RUN_MARKER_FILE = ".private-records"
 _MARKER_FILE = ".shared-with-group"
@@ -101,7 +101,7 @@ def _is_open_to_group(mode: int) -> bool:
     return bool(mode & stat.S_IWGRP) and not mode & stat.S_ISVTX
 
 
-def share(folder: str) -> None:
+def make_run_folder(folder: str) -> None:
     """Create a run folder and mark it as one. Also mark it as shared if its group may write to it.
 
     A new folder is private, unless its parent was set up for a group. New files in a shared folder inherit

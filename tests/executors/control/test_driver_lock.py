@@ -94,10 +94,10 @@ def rival(tmp_path, monkeypatch):
 
 def claim_before_ours(monkeypatch, claim):
     def share(run):
-        monkeypatch.setattr(storage, "share_with_group", lambda run: None)
+        monkeypatch.setattr(storage, "make_run_folder", lambda run: None)
         claim()
 
-    monkeypatch.setattr(storage, "share_with_group", share)
+    monkeypatch.setattr(storage, "make_run_folder", share)
 
 
 def test_driver_waits_for_a_short_lived_controller_that_wins_the_lock_race(tmp_path, monkeypatch, rival):

@@ -331,7 +331,7 @@ def test_code_archive_does_not_expose_files_of_a_private_project_folder(
     os.mkdir(run_dir)
     os.chmod(run_dir, run_mode)
     run_url = os.path.abspath(run_dir)
-    sharing.share(run_url)
+    sharing.make_run_folder(run_url)
     snapshot = Snapshot([make_job("python train.py")], Site(name="test"), run_url)
     snapshot.store(run_url)
     [path] = Path(run_url, "code").glob("modules-*.zip")

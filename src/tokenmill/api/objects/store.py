@@ -85,7 +85,7 @@ class ObjectStore:
             return self.run_url
         if self.run_url and not self.is_plan:
             refuse_foreign_folder(self.run_url)
-            storage.share_with_group(self.run_url)
+            storage.make_run_folder(self.run_url)
             return self.run_url
         if not self._scratch:
             self._scratch = str(self._cleanup.enter_context(temporary_folder(TEMPORARY_PREFIX)))

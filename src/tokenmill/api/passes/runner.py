@@ -363,7 +363,7 @@ class _JobRunner(StepRunner):
             try:
                 # A colleague's `remove` must be able to delete this folder. A --work-dir is no run folder.
                 if not self._place.options.work_dir:
-                    storage.share_with_group(self._place.base_url)
+                    storage.make_run_folder(self._place.base_url)
                 lock.enter_context(lock_run(self._folder.url))
             except (StorageError, OSError):  # the run is read-only, or its disk is full
                 if self._place.options.work_dir:

@@ -221,7 +221,7 @@ def _try_claim(run_url: str, epoch: int, owner: dict[str, Any]) -> bool:
     Raises:
         IdentityError: a driver that is not brief has claimed the epoch first.
     """
-    storage.share_with_group(run_url)
+    storage.make_run_folder(run_url)
     url = _claim_url(run_url, epoch)
     if storage.publish_once(url, storage.dump_json({"epoch": epoch} | owner)):
         return True
