@@ -154,10 +154,10 @@ def test_repeat_works_on_a_moved_run_without_its_module_recipe_and_input(executo
 def test_repeat_uses_the_module_versions_that_produced_the_results_not_later_edits(package):
     mill("run mine.yaml --run-dir run")
     (package / "word.txt").write_text("-")
-    mill("run mine.yaml --run-dir run")
+    mill("run mine.yaml --run-dir run --keep-old-inputs")
     assert len(read_record("run").software) == 1  # it had nothing to do
-    mill("run mine.yaml --run-dir run --set jobs.first.config.address=other")
-    mill("run mine.yaml --run-dir run")
+    mill("run mine.yaml --run-dir run --keep-old-inputs --set jobs.first.config.address=other")
+    mill("run mine.yaml --run-dir run --keep-old-inputs")
     assert len(read_record("run").software) == 2
     mill("repeat run")
     assert read_result("run-repeat") == "in++"
