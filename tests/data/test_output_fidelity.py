@@ -13,6 +13,7 @@ import tokenmill
 from tokenmill.api.output_file import write_output_file
 from tokenmill.data.flat_tables.writing import write_rows
 from tokenmill.data.formats.arrow_batches import cut_batch, read_group_batches
+from tokenmill.data.formats.big_integers import may_have_big_integer
 from tokenmill.data.formats.formulas import escape_call, escape_formula, unescape_formula
 from tokenmill.data.row_layout import RowLayout
 
@@ -76,6 +77,14 @@ def test_integers_beyond_64_bits_keep_their_digits(num_small):
     assert list(map(json.loads, select("in.jsonl", "out.jsonl").splitlines())) == rows
     write_output_file("run", "out.parquet", keeps_columns=True)
     assert pq.read_table("out.parquet")["n"][-1].as_py() == str(big["n"])
+
+
+def test_big_integer_is_found_at_every_alignment_and_other_long_numbers_are_not():
+    big = [2**64, -(2**63) - 1, -(10**19), 10**40]
+    other = [2**63, -(10**18), 0.00012345678901234567, str(2**64), [10**15, 10**15]]
+    for key, separator, value in itertools.product(["", "a", "ab", "abc"], [":", ": "], big + other):
+        line = json.dumps({key: value}, separators=(",", separator))
+        assert may_have_big_integer(line.encode()) == (value in big), line
 
 
 @pytest.mark.parametrize("rows", ["", "1,dropped\n"], ids=["no rows", "all dropped"])

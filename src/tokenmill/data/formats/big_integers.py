@@ -23,19 +23,33 @@ from tokenmill.data.formats.text_cells import Address, replace_cells
 __all__: list[str] = []
 
 _INTEGERS = range(-(1 << 63), 1 << 64)
-_LONG_INTEGER = re.compile(rb"[:,\[]\s*+(?:-\d{19}|\d{20})\d*+\s*+[,\]}]")
-"""Matches an integer that may be beyond 64 bits. It also matches such a text within a string."""
+_LONG_INTEGER = re.compile(rb"-9\d{18}|[-:,\[\s]\d{20}")
+"""Matches an integer that may be beyond 64 bits, with the byte before it. It may be within a string."""
 _DIGITS = re.compile(r"-?[1-9][0-9]*")
+_IS_DIGIT = np.isin(np.arange(256), list(b"0123456789"))
+_MAY_PRECEDE_INTEGER = np.isin(np.arange(256), list(b"-:,[ \t\r\n"))
 
 
 def may_have_big_integer(data: bytes) -> bool:
-    """Return whether JSON text may have an integer beyond 64 bits."""
-    # Most texts have no run of so many digits, and this test is much faster than the regular expression.
-    is_digit = (np.frombuffer(data, np.uint8) - ord("0") < 10).tobytes()
-    if b"\1" * 19 not in is_digit:
+    """Return whether JSON text may have an integer beyond 64 bits.
+
+    A search with the regular expression would take longer than parsing, so NumPy finds the few candidates.
+    """
+    # Any 19 digits fill four aligned words of four bytes, and the upper half of a digit's byte is 3.
+    words = np.frombuffer(data, np.uint32, len(data) // 4)
+    has_4_digits = words & 0xF0F0F0F0 == 0x30303030
+    has_8_digits = has_4_digits[:-1] & has_4_digits[1:]
+    starts = 4 * np.flatnonzero(has_8_digits[:-2] & has_8_digits[2:])
+    if not len(starts):
         return False
-    may_be_big = b"\1" * 20 in is_digit or b"-9" in data  # many ids have 19 digits, and fit
-    return may_be_big and _LONG_INTEGER.search(data) is not None
+    # Step back to the first digit, and leave out the decimals of floats and the many ids of 19 digits.
+    text = np.frombuffer(data, np.uint8)
+    for _ in range(3):
+        starts -= _IS_DIGIT[text[starts - 1]]
+    before = text[starts - 1]
+    is_long = _IS_DIGIT[text.take(starts + 19, mode="clip")] | (before == ord("-"))
+    candidates = starts[_MAY_PRECEDE_INTEGER[before] & is_long]
+    return any(_LONG_INTEGER.match(data, start - 1) for start in candidates.tolist())
 
 
 def store_big_integers(value: Any) -> tuple[Any, tuple[str, ...]]:
