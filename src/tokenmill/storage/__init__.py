@@ -78,7 +78,6 @@ __all__ = [
     "list_uploads",
     "local_path",
     "make_folders",
-    "make_run_folder",
     "open_input",
     "publish_once",
     "read_bytes",
