@@ -22,6 +22,7 @@ from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, count_ranks, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView, update_message
+from tokenmill.operations.lost_documents import find_loss
 from tokenmill.operations.planning.planned_times import read_planned_seconds
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.logs import read_log
@@ -135,7 +136,7 @@ class Watcher:
             url = storage.join(self._run_url, listed_job["folder"])
             job_watch = self._jobs[url]
             status = status_by_folder.get(url) or job_watch.status(driven=driven, queue=self.queue)
-            views.append(job_watch.view(status, tuple(listed_job["parents"])))
+            views.append(_show_loss(job_watch.view(status, tuple(listed_job["parents"]))))
         now = self._clock()
         # Pause nine times as long as the poll took, which limits polling to a tenth of the time.
         self._next_poll_time = now + max(_MIN_PAUSE_SECONDS, 9 * (now - start_time))
@@ -165,6 +166,14 @@ class Watcher:
         return [
             replace(view, planned_seconds=self._planned_seconds.get(view.status.folder)) for view in views
         ]
+
+
+def _show_loss(view: JobView) -> JobView:
+    """Show a job as failed if all its shards are done, but it has lost documents."""
+    loss = find_loss(view.status)
+    if loss is None:
+        return view
+    return replace(view, status=replace(view.status, state="failed", message=str(loss)), words=str(loss))
 
 
 def _with_budget(views: Sequence[JobView], budget: Mapping[str, Any]) -> list[JobView]:

@@ -136,6 +136,7 @@ def run_recipe(
         failed_before = [] if is_successor else _list_quarantined_jobs(nodes)
         driver = Driver(nodes, executor, lock)
         driver.is_gate = detach and is_successor
+        driver.is_unusable = scope.is_unusable
 
         def should_leave() -> bool:
             if detach and driver.may_detach(scope):
@@ -169,6 +170,7 @@ class Driver:
         launch_seconds: time that the last tick spent on launching, which does not count as polling.
         is_queued: whether work is left, but this driver has submitted all of it that it can for now.
         is_gate: whether this driver is a gate, which submits what it can and exits.
+        is_unusable: as in ``DriverScope``. The jobs that depend on such a job are not run.
     """
 
     def __init__(
@@ -184,6 +186,7 @@ class Driver:
         self.launch_seconds = 0.0
         self.is_queued = False
         self.is_gate = False
+        self.is_unusable = DriverScope().is_unusable
         self._lock = reign or DriverLock()
         self._clock = clock
         self._size_of = size_of or Forecast(nodes).size
@@ -195,6 +198,7 @@ class Driver:
             name: JobProgress(launches=launches_of(node.folder)) for name, node in nodes.items()
         }
         self._complete: dict[str, JobStatus] = {}
+        self._unusable: set[str] = set()
         self._busy = list(nodes)  # jobs that need another tick
 
         # The driver delegates each special concern to one of these helpers.
@@ -290,7 +294,12 @@ class Driver:
             folder.fold_commits()
         has_manifest = folder.publish_manifest()
         if has_manifest:
-            self._complete[name] = job_status(folder)
+            self._note_complete(job_status(folder))
+
+    def _note_complete(self, status: JobStatus) -> None:
+        if self.is_unusable(status):
+            self._unusable.add(status.name)
+        self._complete[status.name] = status
 
     def _supervise(self, node: Node, progress: JobProgress, launches: Sequence[Launch]) -> list[Launch]:
         """Cancel the launches that are dead, stuck or too small. Return those that were not dead."""
@@ -433,7 +442,10 @@ class Driver:
         return all(parent in self._complete for parent in node.parents)
 
     def _has_failed(self, name: str) -> bool:
-        """Return whether the job, or one of its incomplete ancestors, is given up, cancelled or failed."""
+        """Return whether the job, or one of its incomplete ancestors, is given up, cancelled or failed.
+
+        A job whose result is unusable has failed too, and so have the jobs that depend on it.
+        """
         # Each job is visited once, since the number of paths to it can be exponential in the recipe's depth.
         seen = {name}
         pending = [name]
@@ -441,6 +453,8 @@ class Driver:
             node = self.nodes[pending.pop()]
             progress = self._progress[node.job.name]
             if progress.is_given_up or node.folder.is_cancelled() or node.folder.quarantined():
+                return True
+            if not self._unusable.isdisjoint([node.job.name, *node.parents]):
                 return True
             unseen = [parent for parent in node.parents if parent not in seen]
             seen.update(unseen)
@@ -518,8 +532,8 @@ class Driver:
         queue = self._adapter.last_queue
         for name, node in self.nodes.items():
             status = self._complete.get(name) or job_status(node.folder, queue=queue)
-            if status.state == "complete":
-                self._complete[name] = status
+            if status.state == "complete" and name not in self._complete:
+                self._note_complete(status)
             statuses.append(status)
         return statuses
 
