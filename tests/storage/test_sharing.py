@@ -51,13 +51,14 @@ def test_records_are_private_unless_the_user_has_set_up_a_folder_for_a_group(
     Path(made).mkdir(parents=True)
     Path(made).chmod(made_mode)
     storage.make_run_folder("runs/a")
-    for path in (*PRIVATE_PATHS, RESULT, "../outside.json"):
+    for path in (*PRIVATE_PATHS, RESULT, "code/modules.zip", "sources/sources.zip", "../outside.json"):
         storage.write_atomic(f"runs/a/{path}", b"")
     assert read_mode("runs/a") & 0o777 == run_mode & 0o777
     assert {read_mode(f"runs/a/{path}") for path in PRIVATE_PATHS} == {record_mode}
     assert read_mode(f"runs/a/{RESULT}") == read_mode("runs/outside.json") == 0o644
-    # SLURM writes its own files there, with the modes of the umask.
-    assert not read_mode("runs/a/jobs/a-0123456789/submissions") & stat.S_IRWXO
+    # SLURM's own files have the modes of the umask, and copies of modules those of the originals.
+    for folder in ("jobs/a-0123456789/submissions", "code", "sources"):
+        assert not read_mode(f"runs/a/{folder}") & stat.S_IRWXO
 
 
 def test_run_in_an_open_folder_leaves_only_its_results_readable():

@@ -41,8 +41,11 @@ _RESULT_PATH = re.compile(rf"jobs(/[^/]+(/(data|progress)(/.+)?)?)?|(latest|{OBJ
 """Matches a run's results and the folders that lead to them, relative to the run folder."""
 _MAP_RESULT_PATH = re.compile(r"jobs/[^/]+/(data/results/.+\.bin|progress/mapped(/.+)?)")
 """Matches the results of a map, which are pickles with captured output."""
-_CODE_COPY_PATH = re.compile(r"code(/(?!site$)[^/]+)?|sources(/.+)?")
-"""Matches the copies of the user's modules, which ``executors.frozen`` gives the modes of the originals."""
+_CODE_COPY_PATH = re.compile(r"code/(?!site$)[^/]+|sources/.+")
+"""Matches the copies of the user's modules, which ``executors.frozen`` gives the modes of the originals.
+
+The folders around them are as private as the records.
+"""
 _runs_by_folder: dict[str, str] = {}
 """The run folder around each folder that this process has written to, to save lookups."""
 
@@ -68,9 +71,14 @@ def _find_allowed_bits(path: str) -> int:
         return 0o777
     if _CODE_COPY_PATH.fullmatch(path_in_run):
         return 0o777
+    return _find_private_bits(run)
+
+
+def _find_private_bits(folder: str) -> int:
+    """Return the permission bits for the owner, and also for the group if the folder is open to it."""
     try:
-        mode = os.stat(run).st_mode
-    except FileNotFoundError:  # the run was deleted
+        mode = os.stat(folder).st_mode
+    except FileNotFoundError:  # the folder was deleted
         return 0o700
     return 0o770 if _is_group_folder(mode) or _is_open_to_group(mode) else 0o700
 
@@ -79,13 +87,13 @@ def _find_run(folder: str) -> str:
     """Return the nearest run folder at or above an absolute path, or "" if there is none."""
     if folder in _runs_by_folder:
         return _runs_by_folder[folder]
-    candidate = folder
-    while candidate != os.path.dirname(candidate):
-        if os.path.lexists(os.path.join(candidate, _RUN_MARKER_FILE)):
-            _runs_by_folder[folder] = candidate
-            return candidate
-        candidate = os.path.dirname(candidate)
-    return ""
+    parent = os.path.dirname(folder)
+    if parent == folder:
+        return ""
+    run = folder if os.path.lexists(os.path.join(folder, _RUN_MARKER_FILE)) else _find_run(parent)
+    if run:  # any other folder may still become a run
+        _runs_by_folder[folder] = run
+    return run
 
 
 def _is_group_folder(mode: int) -> bool:
@@ -101,12 +109,8 @@ def _is_open_to_group(mode: int) -> bool:
     return bool(mode & stat.S_IWGRP) and not mode & stat.S_ISVTX
 
 
-def make_run_folder(folder: str) -> None:
-    """Create a run folder and mark it as one. Also mark it as shared if its group may write to it.
-
-    A new folder is private, unless its parent was set up for a group. New files in a shared folder inherit
-    its group, through the setgid bit.
-    """
+def _make_private_folder(folder: str) -> None:
+    """Create a missing folder with mode 0700, unless its parent was set up for a group."""
     folder = os.path.abspath(folder)
     parent = os.path.dirname(folder)
     make_folders(parent)
@@ -114,6 +118,27 @@ def make_run_folder(folder: str) -> None:
         with contextlib.suppress(FileExistsError):
             os.mkdir(folder, 0o700)
     make_folders(folder)
+
+
+def make_private_file(path: str | os.PathLike[str]) -> None:
+    """Give a pickle or log that another library writes the mode of a run's records.
+
+    The file's own folder takes the place of the run folder. Both are created if they are missing.
+    """
+    folder = os.path.dirname(os.path.abspath(path))
+    _make_private_folder(folder)
+    allowed_bits = _find_private_bits(folder)
+    os.close(os.open(path, os.O_RDONLY | os.O_CREAT, 0o666 & allowed_bits))
+    with contextlib.suppress(OSError):  # only the owner may chmod, and not on every file system
+        os.chmod(path, os.stat(path).st_mode & allowed_bits)
+
+
+def make_run_folder(folder: str) -> None:
+    """Create a private run folder and mark it as one. Also mark it as shared if its group may write to it.
+
+    New files in a shared folder inherit its group, through the setgid bit.
+    """
+    _make_private_folder(folder)
     _mark(folder, _RUN_MARKER_FILE)
     mode = os.stat(folder).st_mode
     if not _is_open_to_group(mode) or lookup.exists(os.path.join(folder, _MARKER_FILE)):

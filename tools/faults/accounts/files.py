@@ -70,8 +70,8 @@ def try_files(lab: Lab) -> Findings:
         files = _list_files(lab, run)
         readable = lab.probe("login", "read", *files)
         leaks = [path for path in readable if secret.encode() in _content(lab.hosts.outside(path))]
-        # Results follow the umask.
-        records = [path for path in files if "/data/" not in path]
+        # Results, and the links to them, follow the umask.
+        records = [path for path in files if "/data/" not in path and "/latest/" not in path]
         readable_records = [path for path in readable if path in records]
         changeable = lab.probe("login", "change", *records)
         found[name] = [

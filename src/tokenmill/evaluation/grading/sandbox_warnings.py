@@ -24,7 +24,8 @@ def check_sandboxes(config: object, key: str) -> Iterator[str]:
             except ConfigError as error:
                 yield (
                     f"the job would fail on this machine, where {error.what} ({error.got}). Run tokenmill "
-                    f"doctor to test the nodes of a cluster, or name an isolation with --set {key}.isolation"
+                    "doctor to test the nodes of a cluster, or let programs reach your files with "
+                    f"--set {key}.isolation=seccomp"
                 )
     elif dataclasses.is_dataclass(config):
         for field in dataclasses.fields(config):
