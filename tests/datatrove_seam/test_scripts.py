@@ -125,6 +125,8 @@ def test_datatrove_command_and_executor_class_produce_the_same_results_as_datatr
     start_stock(body)
     expected = take_results()
     python("-m", "tokenmill.cli", "datatrove", "script.py")
+    for name in ("executor.json", "logs/task_00002.log"):
+        assert not Path("logs", name).stat().st_mode & 0o077
     assert take_results() == expected
     start_stock(f"from tokenmill.datatrove import LocalPipelineExecutor as Local\n{body}")
     assert take_results() == expected
@@ -170,6 +172,17 @@ def test_changed_datatrove_pipeline_is_refused_until_its_ranks_rerun():
 
     # A different number of tasks for the same logging folder is rejected.
     assert "go back to tasks=1" in start("Local(steps(), 2, logging_dir='a').run()", *HERE, code=1)
+
+
+def test_datatrove_completions_are_refused_after_an_input_file_was_added_but_not_touched():
+    body = "Local(steps(), 3, logging_dir='logs').run()"
+    start(body, *HERE)
+    first = min(Path("in").iterdir())
+    first.touch()
+    start(body, *HERE)
+    shutil.copy(first, "in/added.jsonl")
+    assert "have changed since ranks" in start(body, *HERE, code=1)
+    assert take_calls() == "012"
 
 
 def test_resume_from_another_folder_finds_the_datatrove_scripts_modules_and_files():

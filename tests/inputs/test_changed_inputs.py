@@ -264,6 +264,24 @@ def test_resume_restarts_training_on_new_tokens_only_with_use_new_inputs():
     assert read_result("train.checkpoint") == read_result("train.checkpoint", "new") != []
 
 
+def test_resume_continues_on_tokens_at_another_path_only_if_they_are_the_same(monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 5)
+    write_tokens(Path("a.tokens").absolute(), seed=0)
+    start("run train.yaml --stop-at-step 1")
+    shutil.copy("a.tokens", "copy.tokens")
+    data = bytearray(Path("a.tokens").read_bytes())
+    data[len(data) // 2] ^= 1
+    Path("other.tokens").write_bytes(data)
+    resume = "resume run --set inputs.tokens={}.tokens --dry-run"
+    assert "cannot continue" in invoke(resume.format("other"))
+    assert "continues from the checkpoint" in invoke(resume.format("copy"))
+
+    # Without the earlier file, only the user knows whether a large one with another time is its copy.
+    Path("a.tokens").unlink()
+    assert "add --keep-old-inputs" in invoke(resume.format("copy"))
+    assert "continues from the checkpoint" in invoke(resume.format("copy") + " --keep-old-inputs")
+
+
 @pytest.mark.parametrize("choice", ["--keep-old-inputs", "--use-new-inputs", "requeue", "resume"])
 @pytest.mark.slow_except("--use-new-inputs")
 def test_unfinished_training_restarts_after_a_code_edit_only_with_use_new_inputs(choice, monkeypatch):
@@ -273,6 +291,7 @@ def test_unfinished_training_restarts_after_a_code_edit_only_with_use_new_inputs
     begun = folders_of("run")["train"].url
     edit("code/edited_code.py")
     assert re.search("add --keep-old-inputs.* --use-new-inputs", start("run train.yaml", code=1))
+    assert "would mix two versions" in invoke("resume run", code=1)
     if choice == "--use-new-inputs":
         start(f"run train.yaml {choice}")
         start("run train.yaml", "new")

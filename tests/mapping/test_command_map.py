@@ -81,6 +81,34 @@ def test_map_command_runs_only_the_items_whose_file_has_other_content():
     assert Path("calls").read_text().split() == list("abaa")
 
 
+def test_map_command_runs_only_the_items_whose_folder_has_other_content():
+    def map_folders():
+        command = "basename {1} | tee -a calls {2}/{1}.log >/dev/null; cat {1}/*"
+        return run_map(command, ":::", "a", "b", ":::", "logs").stdout
+
+    for folder in ("a", "b", "logs"):
+        Path(folder).mkdir()
+    Path("a/part").write_text("1")
+    Path("b/part").write_text("2")
+    assert map_folders() == "12"
+    Path("a/rest").write_text("3")
+    os.utime("b/part", (1, 1))
+    assert map_folders() == map_folders() == "132"
+    assert Path("calls").read_text().split() == list("aba")
+
+
+@pytest.mark.slow
+def test_map_command_is_refused_if_a_folder_that_it_writes_to_changes_afterwards():
+    Path("a").mkdir()
+    Path("a/part").write_text("1")
+    words = ("cat {}/part >>{}/copy", "a")
+    run_map(*words)
+    run_map(*words)
+    Path("a/part").write_text("22")
+    assert "the folder 'a' has changed" in run_map(*words, code=1).stderr
+    assert Path("a/copy").read_text() == "1"
+
+
 def test_map_command_is_refused_if_a_file_changes_that_it_edits_in_place():
     Path("a").write_text("1")
     run_map("printf x >>{}; : {}", "a")
@@ -95,9 +123,8 @@ def test_map_command_is_refused_if_a_file_changes_that_it_edits_in_place():
 def test_large_file_with_another_time_is_neither_the_same_nor_changed(monkeypatch):
     monkeypatch.setattr(item_files, "MAX_HASHED_BYTES", 0)
     Path("a").write_text("1")
-    [version], _ = item_files.split_result(
-        item_files.FileWatch(item_files.ItemPaths(["a"])).attach_versions(b"")
-    )
+    watch = item_files.FileWatch(item_files.ItemPaths(["a"]), item_files.FolderVersions("run"))
+    [version], _ = item_files.split_result(watch.attach_versions(b""))
     os.chmod("a", 0o600)
     assert version.compare() == "same"
     os.utime("a", (1, 1))

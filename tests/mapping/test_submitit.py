@@ -102,6 +102,15 @@ with open("log", "w") as sys.stdout:
     assert Path("plain").read_bytes() == gzip.decompress(Path("packed").read_bytes()) == b"1,2"
 
 
+def test_pickles_and_logs_of_a_call_are_private(executor, started):
+    job = executor.submit(print, "a secret")
+    assert not job.paths.folder.stat().st_mode & 0o077
+    job.paths.folder.chmod(0o755)  # like a folder that the user has made
+    work(job)
+    for path in (job.paths.submitted_pickle, job.paths.result_pickle, job.paths.stdout, job.paths.stderr):
+        assert not path.stat().st_mode & 0o077
+
+
 def test_subprocesses_of_map_items_get_distinct_submitit_job_ids():
     def read_id(item):
         return subprocess.getoutput("echo $SUBMITIT_LOCAL_JOB_ID")

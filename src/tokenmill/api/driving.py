@@ -58,6 +58,7 @@ from tokenmill.api.placement import (
 )
 from tokenmill.api.plan_view import PlanView, RunPlan, show_plan
 from tokenmill.api.preparing import prepare_run
+from tokenmill.api.resuming.branch_options import BranchOptions
 from tokenmill.api.resuming.request import Resumption, continue_trainings
 from tokenmill.api.resuming.starts import describe_branches, describe_training_starts
 from tokenmill.api.run_notices import (
@@ -89,6 +90,7 @@ from tokenmill.executors.capabilities import Promise
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import DriverScope, RunObserver
 from tokenmill.executors.control.trust import confirm_run, is_at_terminal
+from tokenmill.executors.frozen.snapshot import read_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.refusals import RunCheck
@@ -98,6 +100,7 @@ from tokenmill.executors.waiting.episodes import list_episodes
 from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart, with_recorded_edits
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
+from tokenmill.operations.lost_documents import find_loss
 from tokenmill.operations.planning.needs import estimate_seconds
 from tokenmill.operations.planning.planned_times import save_planned_seconds
 from tokenmill.operations.progress import progress
@@ -371,6 +374,7 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
         uses_new=mode.use_new_inputs,
         is_resume=run.resumption is not None,
         keeps_code=run.keeps_code,
+        runs_frozen_code=_runs_frozen_code(run, placement),
         is_recorded=run.is_recorded,
         is_plan=mode.dry_run,
         modules=find_user_modules(placement) if run.shows_changes else None,
@@ -386,14 +390,22 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
         run.resumption,
         is_recorded=run.is_recorded,
         is_filled=run.is_filled,
-        is_dry_run=mode.dry_run,
-        may_restart=mode.use_new_inputs,
+        options=BranchOptions(
+            is_dry_run=mode.dry_run, may_restart=mode.use_new_inputs, trusts_sizes=mode.keep_old_inputs
+        ),
     )
     has_asked = options.is_resume and is_at_terminal()  # ``continue_trainings`` has then asked the user
     if not (mode.keep_old_inputs or mode.use_new_inputs):
         refuse_costly_restart(recipe, run.run_dir, has_asked=has_asked)
     sys.stderr.writelines(f"{line}\n" for line in announcements)
     return replace(run, recipe=recipe)
+
+
+def _runs_frozen_code(run: RecipeRun, placement: PlacementOptions) -> bool:
+    """Return whether new tasks use the snapshot that the run already has."""
+    if not run.keeps_code or read_frozen(storage.absolute(run.run_dir)) is None:
+        return False
+    return bool(ExecutorAdapter(run.executor or make_executor(placement, only_look=True)).freezer)
 
 
 def _is_superseded(run: RecipeRun, placement: PlacementOptions) -> bool:
@@ -627,9 +639,8 @@ def _drive_and_report(
                 notifier.tick(views)
         display.tick(statuses, views)
 
-    observer = RunObserver(
-        lambda: _save_options(arguments, run_dir, placement, notifier), on_change, arguments.scope
-    )
+    scope = replace(arguments.scope, is_unusable=lambda status: find_loss(status) is not None)
+    observer = RunObserver(lambda: _save_options(arguments, run_dir, placement, notifier), on_change, scope)
     error: BaseException | None = None
     torchrun_context = (
         arguments.executor if isinstance(arguments.executor, TorchrunExecutor) else contextlib.nullcontext()

@@ -7,6 +7,8 @@
     a file that the item has changed, or that all items read       refused
     the surroundings of the function (``mapping.surroundings``)    refused
 
+A folder that an item names counts as one file.
+
 ``--keep-old-inputs`` keeps all results, and ``--use-new-inputs`` runs the items again in place of a refusal.
 An item that runs again gets a new key, which is the hash of its last key. Its earlier result then belongs to
 another item as far as ``mapping.reuse`` can see, and a later call finds the newest key by the same hashing.
@@ -26,12 +28,13 @@ from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.pickles import hash_bytes
 from tokenmill.mapping.batches import MapConfig
 from tokenmill.mapping.command import CommandResult, ShellCommand
-from tokenmill.mapping.item_files import FileVersion, list_item_paths, split_result
+from tokenmill.mapping.item_files import Comparison, FileVersion, list_item_paths, split_result
 from tokenmill.mapping.outcomes import list_outcome_files
 from tokenmill.mapping.records import Codec, RecordKind
 from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
 from tokenmill.mapping.surroundings import Surroundings, SurroundingsRecord
 from tokenmill.run_folder.changes import describe_changes
+from tokenmill.storage.fingerprints import list_folder
 
 __all__: list[str] = []
 
@@ -194,6 +197,7 @@ class _Results:
                 self._jobs.append(job)
         self.job_digests = [job.config.digest for job in self._jobs]
         self.find_time = functools.cache(self._find_time)
+        self._find_change_time = functools.cache(_find_change_time)
 
     def _find_time(self) -> float:
         """Return the Unix time at which the last of the results was saved."""
@@ -222,9 +226,9 @@ class _Results:
     def compare_files(self) -> _FileChanges:
         """Compare the files of the finished items with their versions."""
         all_versions = [(index, version) for index, versions in self.versions.items() for version in versions]
-        num_writers = Counter(
-            version.path for _, version in all_versions if version.use != "read" and version.ctime_ns
-        )
+        written = (version for _, version in all_versions if version.use != "read")
+        num_writers = Counter(version.path for version in written if version.ctime_ns or version.folder)
+        num_users = Counter(version.path for _, version in all_versions if version.folder)
         compare = functools.cache(FileVersion.compare)
         changes = _FileChanges()
         for index, version in all_versions:
@@ -236,7 +240,9 @@ class _Results:
             state = compare(version)
             if state == "same":
                 continue
-            if version.use == "created":
+            if version.folder:
+                self._note_folder(changes, index, version, state, is_shared=num_users[path] > 1)
+            elif version.use == "created":
                 if state == "deleted":
                     changes.deleted_outputs[index] = f"the output {path!r} was deleted"
             elif state == "deleted":
@@ -252,3 +258,23 @@ class _Results:
             else:  # running again would cost all results, or would apply a change in place twice
                 changes.doubtful[index] = f"the file {path!r} has changed"
         return changes
+
+    def _note_folder(
+        self, changes: _FileChanges, index: int, version: FileVersion, state: Comparison, *, is_shared: bool
+    ) -> None:
+        """Add a folder that differs from its version to ``changes``, unless the map itself has written it."""
+        if version.use == "created":
+            return
+        is_own_input = version.use == "read" and not is_shared
+        if state == "changed" and is_own_input:
+            changes.certain[index] = f"the folder {version.path!r} has changed"
+        elif is_own_input or self._find_change_time(version.path) > self.find_time():
+            change = "has changed" if state == "changed" else "was written again, and has no checksum"
+            changes.doubtful[index] = f"the folder {version.path!r} {change}"
+
+
+def _find_change_time(folder: str) -> float:
+    """Return the Unix time at which a file below a folder was last added, written or deleted."""
+    files = list_folder(folder).statuses
+    folders = {folder, *(os.path.join(folder, os.path.dirname(name)) for name in files)}
+    return max(*map(os.path.getmtime, folders), *(status.st_ctime for status in files.values()))

@@ -26,7 +26,7 @@ JOB = "script"
 
 
 @dataclass(frozen=True, kw_only=True)
-class RepeatOptions:
+class RerunOptions:
     """The options that decide whether a finished command runs again."""
 
     again: bool = False
@@ -49,7 +49,7 @@ def _find_last_job(run_dir: str) -> JobFolder | None:
 
 
 def choose_repetition(
-    values: ScriptConfig, run_dir: str, placement: PlacementOptions, options: RepeatOptions
+    values: ScriptConfig, run_dir: str, placement: PlacementOptions, options: RerunOptions
 ) -> int:
     """Return the ``repetition`` for a submitted command.
 
@@ -73,7 +73,7 @@ def choose_repetition(
     return earlier.repetition + 1 if runs_again else earlier.repetition
 
 
-def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: RepeatOptions) -> bool:
+def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: RerunOptions) -> bool:
     """Return whether the code or a config of a finished command has changed."""
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)

@@ -23,7 +23,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.saved_command import SavedCommand
-from tokenmill.api.script_changes import JOB, RepeatOptions, choose_repetition
+from tokenmill.api.script_changes import JOB, RerunOptions, choose_repetition
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import plain
@@ -56,7 +56,7 @@ def load_script(
     flags: Sequence[TypedFlag],
     overrides: Sequence[str] = (),
     *,
-    repeat: RepeatOptions | None = None,
+    repeat: RerunOptions | None = None,
     drops_on_restart: bool = False,
 ) -> RecipeRun:
     """Build the run for a command. If ``run_dir`` is empty, the folder is named after the command.
@@ -70,7 +70,7 @@ def load_script(
     config = command if isinstance(command, ScriptConfig) else ScriptConfig(command=tuple(command))
     build_check(placement, is_real_run=True).check_submitted(config.command)  # `start_script` prints findings
     run_dir = run_dir or name_run(config.command)
-    repeat = repeat or RepeatOptions()
+    repeat = repeat or RerunOptions()
     config = replace(config, repetition=choose_repetition(config, run_dir, placement, repeat))
     config = _follow_last_job(config, run_dir, again=repeat.again, drops_on_restart=drops_on_restart)
     job = {

@@ -86,8 +86,8 @@ class ResumeOptions(PlacementOptions):
         bool,
         typer.Option(
             "--update-code",
-            help="On SLURM, run new tasks with the current code instead of the run's frozen copy. Queued and "
-            "running tasks keep their code.",
+            help="Run new tasks with the current code, and keep the finished work. On SLURM this replaces "
+            "the run's frozen copy, but queued and running tasks keep their code.",
         ),
     ] = False
     from_step: Annotated[

@@ -19,7 +19,7 @@ from tokenmill.api.driving import KeepOption, NewInputsOption, RecipeRun, RunMod
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import ControllerOption, DetachOption, output_of_function, print_warning
 from tokenmill.api.placement import PlacementOptions, uses_sbatch
-from tokenmill.api.script_changes import JOB, RepeatOptions
+from tokenmill.api.script_changes import JOB, RerunOptions
 from tokenmill.api.submitting import load_script, name_run, start_script
 from tokenmill.cli.command import Output, SetOption, command, print_json_error, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
@@ -166,7 +166,7 @@ def submit(
         placement,
         line.flags,
         overrides,
-        repeat=RepeatOptions(
+        repeat=RerunOptions(
             again=options.again or smoke.smoke_test,  # a test has its own, stricter guard for checkpoints
             keeps_old=options.keep_old_inputs,
             uses_new=options.use_new_inputs,

@@ -2,16 +2,18 @@
 
 A completion is an empty file in the executor's logging folder that marks one rank as done. ``script_run``
 honours them exactly as datatrove does. It also stores ``tokenmill.json`` in that folder, with the digests of
-the pipelines that may have produced the completions, so that it can refuse a changed pipeline.
+the pipelines that may have produced the completions and of their input files, so as to refuse a change.
 """
 
 import contextlib
 import json
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.api.options import print_warning
 from tokenmill.datatrove.ranks import list_ranks
 from tokenmill.errors import ConfigError, InputChangedError
+from tokenmill.storage.fingerprints import Fingerprint, LocalFiles
 
 __all__: list[str] = []
 
@@ -22,7 +24,8 @@ _FORMAT = 1
 class RankCompletions:
     """The completed and remaining ranks of a datatrove executor, read before its pipeline starts.
 
-    ``digest`` is the hash of that pipeline.
+    ``digest`` is the hash of that pipeline. ``inputs`` has the files that it, or a pipeline on which it
+    depends, reads.
 
     Attributes:
         remaining: the ranks that still have to run.
@@ -31,10 +34,12 @@ class RankCompletions:
         ConfigError: the completions were made with a different number of tasks.
     """
 
-    def __init__(self, executor: Any, digest: str) -> None:
+    def __init__(self, executor: Any, digest: str, inputs: Mapping[str, LocalFiles]) -> None:
         self._folder = executor.logging_dir
         self._path = self._folder.resolve_paths("completions")
         self._digest = digest
+        self._inputs = inputs
+        self._recorded_inputs: dict[str, Fingerprint] = {}
         ranks = list_ranks(executor)
         self.remaining: list[int] = executor.get_incomplete_ranks(ranks)
         self._num_skipped = len(ranks) - len(self.remaining)
@@ -42,7 +47,9 @@ class RankCompletions:
         reuses_completions = executor.skip_completed and self._folder.list_files("completions")
         if not reuses_completions:
             return
-        self._recorded_digests = self._read_json(_FILE).get("pipelines", [])
+        record = self._read_json(_FILE)
+        self._recorded_digests = record.get("pipelines", [])
+        self._recorded_inputs = {name: Fingerprint(*row) for name, row in record.get("inputs", {}).items()}
         earlier_world_size = self._read_json("executor.json").get("world_size", executor.world_size)
         if earlier_world_size != executor.world_size:
             raise ConfigError(
@@ -69,14 +76,13 @@ class RankCompletions:
         return f"skipped ranks: {self._num_skipped:,}, completed earlier{remark}"
 
     def check_pipeline(self, name: str, *, keeps_old: bool) -> None:
-        """Raise InputChangedError if another pipeline may have completed the skipped ranks.
+        """Raise InputChangedError if the skipped ranks were completed with another pipeline or other files.
 
         With ``keeps_old``, only print a warning.
         """
-        has_changed = any(digest != self._digest for digest in self._recorded_digests)
-        if not self._num_skipped or not has_changed:
+        what = self._describe_change(name) if self._num_skipped else ""
+        if not what:
             return
-        what = f"the pipeline of {name}, or one that it depends on, has changed since ranks were completed"
         if not keeps_old:
             raise InputChangedError(
                 what,
@@ -86,12 +92,28 @@ class RankCompletions:
             )
         print_warning(f"warning: {what}, and --keep-old-inputs keeps their results")
 
+    def _describe_change(self, name: str) -> str:
+        if any(digest != self._digest for digest in self._recorded_digests):
+            return (
+                f"the pipeline of {name}, or one that it depends on, has changed since ranks were completed"
+            )
+        for reader, recorded in self._recorded_inputs.items():
+            state = self._inputs[reader].compare(recorded) if reader in self._inputs else "same"
+            if state != "same":
+                change = "have changed" if state == "changed" else "were written again or touched"
+                return f"the files in {reader} {change} since ranks of {name} were completed"
+        return ""
+
     def record(self) -> None:
-        """Add this pipeline's digest to ``tokenmill.json``, unless recorded pipelines did all the work."""
+        """Add this pipeline and its inputs to ``tokenmill.json``, unless recorded ones did all the work."""
         if self._recorded_digests and not self.remaining:
             return
         digests = sorted({*self._recorded_digests, self._digest})
+        inputs = {
+            reader: self._recorded_inputs.get(reader) or files.take_fingerprint()
+            for reader, files in self._inputs.items()
+        }
         # Ignore write errors, since a finished folder may belong to a colleague. If there is work to do,
         # writing executor.json reports the error.
         with contextlib.suppress(OSError), self._folder.open(_FILE, "wt") as file:
-            json.dump({"format": _FORMAT, "pipelines": digests}, file)
+            json.dump({"format": _FORMAT, "pipelines": digests, "inputs": inputs}, file)

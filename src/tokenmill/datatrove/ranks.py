@@ -26,6 +26,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.storage.names import PICKLES
+from tokenmill.storage.sharing import make_private_file
 
 __all__: list[str] = []
 
@@ -135,7 +136,10 @@ def run(config: RanksConfig, task: Task) -> None:
         # Datatrove would call scontrol, which would list all nodes of a shared allocation.
         if variables := record["variables"]:
             executor.get_distributed_env = lambda *_: {**variables, "datatrove_node_ips": task.host}
-        task.log.info("datatrove's log: %s", executor.logging_dir.resolve_paths(f"logs/task_{rank:05d}.log"))
+        log_url = executor.logging_dir.resolve_paths(f"logs/task_{rank:05d}.log")
+        if executor.logging_dir.is_local():
+            make_private_file(log_url)
+        task.log.info("datatrove's log: %s", log_url)
         stats = _run_rank(executor, rank)
         _flush_open_files()
         task.log.info("%s", stats.get_repr(f"rank {rank}"))

@@ -32,6 +32,7 @@ from tokenmill.config.values import Place
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
+from tokenmill.datatrove.read_files import list_read_files
 from tokenmill.datatrove.script_state import check_script_state
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.polling import DriverScope
@@ -49,7 +50,9 @@ from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of, list_job_folders
+from tokenmill.storage.fingerprints import LocalFiles
 from tokenmill.storage.names import PICKLES
+from tokenmill.storage.sharing import make_private_file
 
 __all__: list[str] = []
 
@@ -77,6 +80,8 @@ class ScriptStage:
     executor: Any
     digest: str
     """A digest of the executor's pipeline, and of the pipelines that it names with ``depends``."""
+    inputs: Mapping[str, LocalFiles]
+    """The files that the first of these pipelines reads. The later ones read what is still to be written."""
     completions: RankCompletions
     jobs: dict[str, Any] = field(default_factory=dict)
     """The stage's jobs as recipe values. Empty if all ranks were completed before this run."""
@@ -125,12 +130,17 @@ class ScriptRun:
         _pickle_logger_by_name()
         parent_digest = parent.digest if parent and executor.depends else ""
         digest = pickle_value((executor.pipeline, parent_digest), where).digest
+        if executor.depends or parent or outside_job:
+            inputs = parent.inputs if parent and executor.depends else {}
+        else:
+            inputs = list_read_files(executor)
 
         # Read the commit records before the completions, because a running rank writes its completion before
         # its commit record.
         done_by_folder = {folder: folder.done() for folder in list_job_folders(self._url, name)}
+        completions = RankCompletions(executor, digest, inputs)
         stage = ScriptStage(
-            name=name, executor=executor, digest=digest, completions=RankCompletions(executor, digest)
+            name=name, executor=executor, digest=digest, inputs=inputs, completions=completions
         )
         stage.completions.check_pipeline(name, keeps_old=self.options.manner.keep_old_inputs)
         if stage.completions.remaining:
@@ -487,6 +497,8 @@ def _save_executor(executor: Any) -> None:
     if arguments.is_for_slurm(executor):
         saved.depends = None
         saved.job_id = None
+    if executor.logging_dir.is_local():  # the attributes of a step may include an API key
+        make_private_file(executor.logging_dir.resolve_paths("executor.json"))
     saved.save_executor_as_json()
 
 

@@ -12,10 +12,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill import storage
+from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.script_history import is_written_by_run
-from tokenmill.run_folder.changes import is_fresh, list_changed_modules, read_last_modules
+from tokenmill.run_folder.changes import describe_changes, is_fresh, list_changed_modules, read_last_modules
+from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, code_key, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
@@ -59,6 +61,26 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
         recipe = _choose_label(recipe, job, run_url, digests, is_edited=bool(changed_files))
         nodes = lay_out(recipe, run_url)
     return recipe, changes
+
+
+def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules) -> None:
+    """Raise InputChangedError if ``resume`` would finish an interrupted job with edited code.
+
+    After a failure, an edit is taken for its fix, and the purpose of ``resume`` is to keep the other work.
+    """
+    folders = folders_of(run_url)
+    unfinished = {name: folder for name, folder in folders.items() if not has_manifest(folder.url)}
+    if all(map(is_fresh, unfinished.values())):
+        return
+    _, changes = follow_code(recipe, run_url, modules)
+    mixed_jobs = [name for name in changes if name in unfinished]
+    if mixed_jobs and not any(folder.final_failures() for folder in unfinished.values()):
+        raise InputChangedError(
+            "the code of an unfinished job has changed, so its result would mix two versions",
+            where=f"job {mixed_jobs[0]}: {describe_changes(changes[mixed_jobs[0]])}",
+            fix="to continue its work with the current code, add --update-code; to start it again, add "
+            "--update-code --use-new-inputs; or undo the edit",
+        )
 
 
 def with_label(recipe: Recipe, job: str, label: str) -> Recipe:

@@ -20,7 +20,7 @@ from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.inputs.code_edits import follow_code, with_label
+from tokenmill.inputs.code_edits import follow_code, refuse_mixed_code, with_label
 from tokenmill.inputs.contents import LARGE, GivenInput, digest_content, find_inputs
 from tokenmill.inputs.kept_selections import keep_selections
 from tokenmill.inputs.model_digests import ModelDigests
@@ -70,6 +70,8 @@ class EditOptions:
     """Whether the command is ``resume``, which keeps the work of earlier code and of an earlier model."""
     keeps_code: bool = False
     """Whether the command is ``resume`` without ``--update-code``."""
+    runs_frozen_code: bool = False
+    """Whether the tasks use the run's snapshot of the code, which edits do not reach."""
     is_recorded: bool = False
     """Whether the command resumes the recorded recipe without changing any value.
 
@@ -161,6 +163,9 @@ class _Comparison:
         )
         if self._modules and restarts_on_code:
             self._follow_code(self._modules)
+        is_plain_resume = options.keeps_code and not (options.keeps_old or self._is_requeued)
+        if self._modules and is_plain_resume and not options.runs_frozen_code:
+            refuse_mixed_code(self._recipe, self._url, self._modules)
         contents = InputContents(
             first=self._first,
             earlier=self._replaced or self._earlier,

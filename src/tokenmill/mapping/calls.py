@@ -27,7 +27,7 @@ from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.base import system
 from tokenmill.base.environment import set_variables, variables
 from tokenmill.errors import ItemError
-from tokenmill.mapping.item_files import FileWatch, list_item_paths
+from tokenmill.mapping.item_files import FileWatch, FolderVersions, list_item_paths
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch
 from tokenmill.mapping.submitit.items import ItemJobs
@@ -93,13 +93,14 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
     function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
     working_dir = os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
     jobs = ItemJobs(function, codec, current_run_url(), list_stop_signals())
+    folders = FolderVersions(current_run_url())
     while requests.peek(1):
         batch, positions, name = pickle.load(requests)  # noqa: S301 - the run is trusted
         items = codec.loads(batch)
         _send(answers, ItemRecord(RecordKind.LOADED))
         for position in positions:
             paths = list_item_paths(function, items[position])
-            files = FileWatch(paths) if paths.own or paths.shared else None
+            files = FileWatch(paths, folders) if paths.own or paths.shared else None
             record = _call(jobs.enter(name, position), items[position], position, codec)
             # Undo any chdir, so that an item's working folder does not depend on the items before it.
             os.fchdir(working_dir)

@@ -1,4 +1,4 @@
-"""Record the versions of the files that an item of a map names, and compare them in a later call.
+"""Record the versions of the files and folders that a map's item names, and compare them in a later call.
 
 The child process in ``mapping.calls`` reads each file's status before and after the item runs, which shows
 whether the item has written the file. The versions are stored in front of the pickle of the item's result.
@@ -12,13 +12,13 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
+
+from tokenmill.storage.fingerprints import MAX_HASHED_BYTES, Fingerprint, LocalFiles, list_folder
 
 __all__: list[str] = []
 
-MAX_HASHED_BYTES = 100_000_000
-"""A larger file gets no checksum, since the item itself may read only a small part of it."""
 _MAX_PROBES = 100
 """An item whose first strings name no file is taken for text, which spares the file server."""
 _MAX_PATH_CHARACTERS = 4096
@@ -54,9 +54,15 @@ class FileVersion(NamedTuple):
     """Empty if the file is large or unreadable, or if the item has created it."""
     use: Literal["read", "changed", "created"] = "read"
     is_shared: bool = False
+    folder: Sequence[str] = ()
+    """For a folder, the ``Fingerprint`` of its files."""
 
     def compare(self) -> Comparison:
         """Compare the file's current content with this version, as far as that is possible."""
+        if self.folder:
+            files = list_folder(self.path)
+            # Users delete or empty a folder to free disk space, and some folders exist only on the nodes.
+            return files.compare(Fingerprint(*self.folder)) if files.statuses else "same"
         stamp = _read_stamp(self.path)
         if stamp is None:
             return "deleted"
@@ -103,19 +109,62 @@ def _find_strings(value: Any, depth: int) -> Iterator[str]:
             yield from _find_strings(member, depth - 1)
 
 
-class FileWatch:
-    """Observes the files of one item. Create it before the item runs."""
+class FolderVersions:
+    """Observes the folders of the items of one process.
 
-    def __init__(self, paths: ItemPaths) -> None:
+    Each folder is listed only for the first item that names it, since all items may name one output folder.
+    """
+
+    def __init__(self, run_url: str) -> None:
+        self._own_folders = [f"{os.path.realpath(path)}/" for path in (".", run_url)]
+        self._before: dict[str, LocalFiles] = {}
+        self._versions: dict[str, FileVersion] = {}
+
+    def watch(self, paths: Iterable[str]) -> list[str]:
+        """List the folders of an item before it runs, and return those that get a version.
+
+        Left out are the folders that hold the working folder or the run, such as "." and "/".
+        """
+        watched = []
+        for path in paths:
+            prefix = os.path.join(os.path.realpath(path), "")
+            if not any(folder.startswith(prefix) for folder in self._own_folders):
+                watched.append(path)
+        self._before = {path: list_folder(path) for path in watched if path not in self._versions}
+        return watched
+
+    def read_version(self, path: str) -> FileVersion:
+        """Return the version of a watched folder, after its item has run."""
+        if path not in self._versions:
+            before = self._before[path]
+            after = list_folder(path)
+            version = FileVersion(path, num_bytes=0, mtime_ns=0)
+            if after.compare(before.take_fingerprint(with_content=False)) != "same":
+                version = version._replace(use="changed" if before.statuses else "created")
+            fingerprint = after.take_fingerprint(with_content=version.use != "created")
+            self._versions[path] = version._replace(folder=fingerprint)
+        return self._versions[path]
+
+
+class FileWatch:
+    """Observes the files and folders of one item. Create it before the item runs."""
+
+    def __init__(self, paths: ItemPaths, folders: FolderVersions) -> None:
         self._shared = set(paths.shared).difference(paths.own)
-        self._before = {path: _read_stamp(path) for path in paths.own[:_MAX_PROBES]}
-        if any(self._before.values()):
-            self._before |= {path: _read_stamp(path) for path in paths.own[_MAX_PROBES:]}
+        statuses = {path: _read_status(path) for path in paths.own[:_MAX_PROBES]}
+        if any(statuses.values()):
+            statuses |= {path: _read_status(path) for path in paths.own[_MAX_PROBES:]}
+        self._before = {path: _to_stamp(status) for path, status in statuses.items()}
         self._before |= {path: _read_stamp(path) for path in self._shared}
+        self._folders = folders
+        self._folder_paths = folders.watch(
+            path for path, status in statuses.items() if status and stat.S_ISDIR(status.st_mode)
+        )
 
     def attach_versions(self, result: bytes) -> bytes:
         """Return the pickle of the item's result, preceded by the versions of its files if it has any."""
         versions = [version for path in self._before if (version := self._read_version(path))]
+        versions += map(self._folders.read_version, self._folder_paths)
         return b"%b%b\n%b" % (_MARK, json.dumps(versions).encode(), result) if versions else result
 
     def _read_version(self, path: str) -> FileVersion | None:
@@ -139,20 +188,26 @@ def split_result(data: bytes) -> tuple[list[FileVersion], bytes]:
     if not data.startswith(_MARK):
         return [], data
     line, _, pickled = data.partition(b"\n")
-    return [FileVersion(*fields) for fields in json.loads(line.removeprefix(_MARK))], pickled
+    versions = (FileVersion(*fields) for fields in json.loads(line.removeprefix(_MARK)))
+    return [version._replace(folder=tuple(version.folder)) for version in versions], pickled
+
+
+def _read_status(path: str) -> os.stat_result | None:
+    try:
+        return os.stat(path)
+    except (OSError, ValueError):
+        return None
+
+
+def _to_stamp(status: os.stat_result | None) -> _Stamp | None:
+    """Return the size and the times of a regular file, or None for anything else."""
+    if status is None or not stat.S_ISREG(status.st_mode):
+        return None
+    return _Stamp(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
 def _read_stamp(path: str) -> _Stamp | None:
-    """Return the size and the times of a regular file, or None for anything else."""
-    try:
-        status = os.stat(path)
-    except (OSError, ValueError):
-        return None
-    return (
-        _Stamp(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-        if stat.S_ISREG(status.st_mode)
-        else None
-    )
+    return _to_stamp(_read_status(path))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill.api.changes import find_continued_step, shorten
+from tokenmill.api.resuming.branch_options import BranchOptions
 from tokenmill.api.resuming.extension import (
     build_config,
     describe_jump,
@@ -56,8 +57,7 @@ def branch_trainings(
     from_step: int | None,
     jobs: Sequence[str],
     given: Sequence[str],
-    is_dry_run: bool,
-    may_restart: bool = False,
+    options: BranchOptions,
 ) -> Recipe:
     """Return the recipe with a checkpoint to continue for each changed training job, and print the changes.
 
@@ -68,8 +68,7 @@ def branch_trainings(
             checkpoint.
         jobs: the training jobs that ``from_step`` may refer to. If empty, it may refer to any.
         given: the training jobs that this command gives a checkpoint, with ``--resume-from-checkpoint``.
-        is_dry_run: ask no question, and do not protect any checkpoint from deletion.
-        may_restart: a job that cannot continue starts over without a question.
+        options: the flags of the command.
 
     Raises:
         ConfigError: the job cannot continue from that step, or the user has not agreed to start it over.
@@ -78,13 +77,13 @@ def branch_trainings(
     trainings = list_continuable(recipe, run_url)
     job_going_back = "" if from_step is None else _choose_training(run_url, trainings, jobs, from_step)
     for name in trainings:
-        brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], is_dry_run=is_dry_run)
+        brancher = _Brancher(recipe, lay_out(recipe, run_url)[name], folders[name], options)
         if from_step is not None and name == job_going_back:
             recipe = brancher.go_back(from_step)
         elif name in given:
             brancher.report_own_checkpoint()
         else:
-            recipe = brancher.go_on(may_restart=may_restart)
+            recipe = brancher.go_on()
     return recipe
 
 
@@ -133,9 +132,7 @@ def _went_back_before_requeue(current: JobFolder, step: int) -> bool:
     return any(_has_branched_at(folder, step) for folder in folders)
 
 
-def extend_resumed(
-    recipe: Recipe, run_url: str, *, resized: Sequence[str], is_dry_run: bool, may_restart: bool = False
-) -> Recipe:
+def extend_resumed(recipe: Recipe, run_url: str, *, resized: Sequence[str], options: BranchOptions) -> Recipe:
     """For ``run``, let a previously resumed training job continue when it gets more steps or other ranks.
 
     Returns the updated recipe. A pretraining job can find its earlier checkpoints by itself, but only while
@@ -153,7 +150,7 @@ def extend_resumed(
         if node is None or not node.job.kind.is_training or not is_job(current.url):
             continue
         if name in resized or _is_same_training(node, current):
-            recipe = _Brancher(recipe, node, current, is_dry_run=is_dry_run).go_on(may_restart=may_restart)
+            recipe = _Brancher(recipe, node, current, options).go_on()
             nodes = lay_out(recipe, run_url)
     return recipe
 
@@ -229,12 +226,12 @@ class _Brancher:
     ``node`` is the job as the command wants it, and ``current`` is its folder in the run so far.
     """
 
-    def __init__(self, recipe: Recipe, node: Node, current: JobFolder, *, is_dry_run: bool) -> None:
+    def __init__(self, recipe: Recipe, node: Node, current: JobFolder, options: BranchOptions) -> None:
         self._recipe = recipe
         self._node = node
         self._current = current
         self._history = TrainingHistory(current)
-        self._is_dry_run = is_dry_run
+        self._options = options
         self._name = node.job.name
         self._run = shlex.quote(current.run_url)
 
@@ -258,7 +255,7 @@ class _Brancher:
                 got=saved.url,
                 fix=self._advise_resuming_from(saved),
             )
-        if obstacle := find_obstacle(self._recipe, self._node, saved):
+        if obstacle := self._find_obstacle(saved):
             raise ConfigError(
                 f"the training cannot continue from step {step}: {obstacle}",
                 where=f"job {self._name}",
@@ -275,6 +272,9 @@ class _Brancher:
             )
         return recipe
 
+    def _find_obstacle(self, saved: SavedStep) -> str:
+        return find_obstacle(self._recipe, self._node, saved, trusts_sizes=self._options.trusts_sizes)
+
     def _advise_resuming_from(self, saved: SavedStep) -> str:
         """Return advice on how to resume from ``saved`` with ``--resume-from-checkpoint`` instead."""
         option = ["--job", self._name, "--resume-from-checkpoint", saved.url]
@@ -282,7 +282,7 @@ class _Brancher:
             return f"tokenmill resume {self._run} {shlex.join([*option, *changes])}"
         return f"start another run with the same command, a new --run-dir and {shlex.join(option)}"
 
-    def go_on(self, *, may_restart: bool = False) -> Recipe:
+    def go_on(self) -> Recipe:
         """Return the recipe with the changed job continuing from its newest checkpoint, if it can."""
         node = self._node
         if node.folder.url == self._current.url or not is_job(self._current.url):
@@ -296,7 +296,7 @@ class _Brancher:
             self._warn_of_repeated_steps(saved)
             return self._branch(saved, is_going_back=False)
         if obstacle:
-            self._confirm_new_start(obstacle, may_restart=may_restart)
+            self._confirm_new_start(obstacle)
         return self._recipe
 
     def _warn_of_repeated_steps(self, saved: SavedStep) -> None:
@@ -342,7 +342,7 @@ class _Brancher:
                 _print(f"warning: the checkpoint of step {saved.step:,} is damaged: {error.where}")
                 continue
             if skipped.agrees_with(state):
-                return saved, find_obstacle(self._recipe, self._node, saved)
+                return saved, self._find_obstacle(saved)
         return None, "it has no intact checkpoint from before the first step that is to be skipped or redone"
 
     def _list_candidates(self) -> list[SavedStep]:
@@ -380,7 +380,7 @@ class _Brancher:
     def _branch(self, saved: SavedStep, *, is_going_back: bool) -> Recipe:
         """Return the recipe with the job set to continue from ``saved``, and print what changes."""
         # Protect the checkpoint from deletion until the new job is recorded and holds it itself.
-        if not self._is_dry_run:
+        if not self._options.is_dry_run:
             hold_for_command(saved.folder.at("progress"), saved.step)
         self._print_changes(saved)
         if jump := describe_jump(self._node.job, self._history, saved):
@@ -411,14 +411,14 @@ class _Brancher:
         if any(key.rpartition(".")[2] in ("seq_len", "packing", "shuffle_len") for key in changes):
             _print("  The text is now cut into different sequences, so some of it may be read again.")
 
-    def _confirm_new_start(self, obstacle: str, *, may_restart: bool) -> None:
+    def _confirm_new_start(self, obstacle: str) -> None:
         """Raise ConfigError unless a flag or the user at a terminal allows the job to start over."""
         text = f"job {self._name} cannot continue: {obstacle}"
         start = "the checkpoint that it was given" if RESUME_INPUT in self._node.job.inputs else "step 1"
-        if may_restart:
+        if self._options.may_restart:
             _print(f"{text}. It starts again from {start}, and the earlier checkpoints stay")
             return
-        if self._is_dry_run:
+        if self._options.is_dry_run:
             _print(f"warning: {text}. With --use-new-inputs it starts again from {start}")
             return
         if not is_at_terminal():

@@ -3,24 +3,31 @@
 ``resuming.branches`` shows the reason to the user, as the end of a sentence about the job.
 """
 
-from tokenmill import moved
+from tokenmill import moved, storage
 from tokenmill.api.changes import shorten
 from tokenmill.api.resuming.extension import build_config, predict_num_steps
 from tokenmill.errors import TokenmillError
+from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import Node, content_key, lay_out
 from tokenmill.run_folder.history import SavedStep, compare_options
-from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.job import Piece, Recipe
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import read_run
+from tokenmill.storage.versions import checksum_of, has_tag, is_same_version
 from tokenmill.training.option_effects import find_effect
 
 __all__: list[str] = []
 
+_SAMPLE_BYTES = 1 << 16
 
-def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep) -> str:
-    """Return the reason why a job cannot continue from one of its checkpoints, or an empty string."""
+
+def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
+    """Return the reason why a job cannot continue from one of its checkpoints, or an empty string.
+
+    With ``trusts_sizes``, the user states that token shards of the earlier sizes were only moved.
+    """
     earlier = saved.folder.job
     if moved.first_name(earlier.entry) != moved.first_name(node.job.entry):
         return f"its entry was {earlier.entry}"
@@ -34,7 +41,9 @@ def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep) -> str:
     if forbidden_changes:
         listed = ", ".join(forbidden_changes)
         return f"{listed}, and its model, its optimizer or the order of its data depends on that"
-    if name := _find_changed_input(recipe, node, saved):
+    if name := _find_changed_input(recipe, node, saved, trusts_sizes=trusts_sizes):
+        if not _find_changed_input(recipe, node, saved, trusts_sizes=True):
+            return f"its input {name} names other files (if they were only moved, add --keep-old-inputs)"
         return f"its input {name} has changed"
     num_steps = predict_num_steps(node.job, saved)
     if num_steps is not None and num_steps < saved.step:
@@ -42,7 +51,7 @@ def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep) -> str:
     return ""
 
 
-def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep) -> str:
+def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
     """Return the name of a changed input that determines the model or the data, or an empty string.
 
     Held-out text, a reward model or an additional source of a mixture may change at any step.
@@ -69,7 +78,7 @@ def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep) -> str:
         if name == "examples":
             is_same_data = _is_scored_again(before, now, recipe)
         else:
-            is_same_data = _is_moved(earlier, name, now)
+            is_same_data = _is_moved(earlier, name, now, trusts_sizes=trusts_sizes)
         if not is_same_data:
             return name
     return ""
@@ -87,10 +96,29 @@ def _is_scored_again(before: Source, now: Source, recipe: Recipe) -> bool:
     return new_scorer.sources.get("examples") == old_scorer.sources.get("examples")
 
 
-def _is_moved(earlier: JobFolder, name: str, now: Source) -> bool:
-    """Return whether token shards at a new path have the same sizes as before, and so count as moved."""
+def _is_moved(earlier: JobFolder, name: str, now: Source, *, trusts_sizes: bool) -> bool:
+    """Return whether the token shards at a new path are those that the job has read."""
     try:
-        sizes = [file.num_bytes for file in input_files(now, name)]
+        files = input_files(now, name)
     except TokenmillError:  # a job has yet to write them
         return False
-    return sizes == [piece.num_bytes for piece in earlier.list_planned_pieces(name)]
+    planned = earlier.list_planned_pieces(name)
+    if [file.num_bytes for file in files] != [piece.num_bytes for piece in planned]:
+        return False
+    return trusts_sizes or all(map(_is_same_file, planned, files))
+
+
+def _is_same_file(planned: Piece, file: InputFile) -> bool:
+    """Return whether a file is a planned one of the same size. Large shards often all have one size."""
+    if checksum := checksum_of(planned.version):
+        return checksum == storage.sha256_of(file.url)
+    if has_tag(planned.version) and has_tag(file.version) and is_same_version(planned.version, file.version):
+        return True  # `mv` and `cp -a` keep the modification time
+    if not storage.exists(planned.url):
+        return not has_tag(planned.version)  # a plan without a tag, as of release 0.8, has only the size
+    starts = (0, file.num_bytes // 2, -_SAMPLE_BYTES)
+    return all(_read_sample(planned.url, start) == _read_sample(file.url, start) for start in starts)
+
+
+def _read_sample(url: str, start: int) -> bytes:
+    return storage.read_range(url, start, _SAMPLE_BYTES).data

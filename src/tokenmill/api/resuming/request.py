@@ -7,6 +7,7 @@ if a training job may have changed.
 from dataclasses import dataclass
 
 from tokenmill import storage
+from tokenmill.api.resuming.branch_options import BranchOptions
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -32,8 +33,7 @@ def continue_trainings(
     *,
     is_recorded: bool,
     is_filled: bool,
-    is_dry_run: bool,
-    may_restart: bool,
+    options: BranchOptions,
 ) -> Recipe:
     """Return the recipe in which each changed training job names the checkpoint that it continues.
 
@@ -43,8 +43,7 @@ def continue_trainings(
         request: the options of ``resume``. None for any other command, which continues fewer kinds of change.
         is_recorded: the recipe was read back from the run folder, so no option has changed.
         is_filled: ``run --fill-allocation`` has chosen the numbers of ranks.
-        is_dry_run: do not ask the user for confirmation.
-        may_restart: the user has agreed that a job which cannot continue starts over.
+        options: the flags of the command.
     """
     run_url = storage.absolute(run_dir)
     if request is None or request.from_step is None:
@@ -55,15 +54,12 @@ def continue_trainings(
 
     if request is None:
         resized = filling.choose_trainings_to_continue(recipe, run_url) if is_filled else []
-        return branches.extend_resumed(
-            recipe, run_url, resized=resized, is_dry_run=is_dry_run, may_restart=may_restart
-        )
+        return branches.extend_resumed(recipe, run_url, resized=resized, options=options)
     return branches.branch_trainings(
         recipe,
         run_url,
         from_step=request.from_step,
         jobs=request.jobs,
         given=request.given,
-        is_dry_run=is_dry_run,
-        may_restart=may_restart,
+        options=options,
     )

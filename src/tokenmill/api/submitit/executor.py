@@ -23,6 +23,7 @@ from tokenmill.api.submitit.jobs import PooledJob
 from tokenmill.api.submitit.parameters import CallRequest, build_request, check_names, refuse
 from tokenmill.base.internals import read_internal, require_internal
 from tokenmill.errors import ConfigError, VersionError
+from tokenmill.storage.sharing import make_private_file
 
 __all__: list[str] = []
 
@@ -110,7 +111,7 @@ class PoolingExecutor(submitit.SlurmExecutor):
         job_ids = [f"{number}_{index}" for index in range(len(calls))] if len(calls) > 1 else [number]
         for job_id, call in zip(job_ids, calls, strict=True):
             path = JobPaths(self.folder, job_id).submitted_pickle
-            path.parent.mkdir(parents=True, exist_ok=True)
+            make_private_file(path)
             call.set_timeout(round(request.limit_seconds / 60), self.max_num_timeout)
             call.dump(path)
             size_gb = path.stat().st_size / 2**30

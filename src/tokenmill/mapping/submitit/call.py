@@ -29,6 +29,7 @@ from tokenmill.base.environment import set_variables, unset_variables, variable
 from tokenmill.base.internals import require_internal
 from tokenmill.mapping.submitit.items import TORCH_VARIABLES, keep_own_gpus
 from tokenmill.mapping.submitit.slurm_ids import show_own_ids
+from tokenmill.storage.sharing import make_private_file
 
 __all__: list[str] = []
 
@@ -143,6 +144,8 @@ def start_call(settings: CallSettings, paths: AttemptPaths, has_timed_out: Calla
         environments["slurm"] = _Environment()
         environments["slurm"].has_timed_out = has_timed_out
         code = _run(settings.folder)
+        for path in filter(Path.exists, (paths.result_pickle, paths.submitted_pickle)):
+            make_private_file(path)  # submitit has saved a result or a checkpoint as a new file
         _exit_interpreter(code)
     except BaseException:
         traceback.print_exc()
@@ -175,8 +178,8 @@ def _detach(parent: int) -> None:
 
 def _open_files(paths: AttemptPaths, *, stderr_to_stdout: bool) -> None:
     """Redirect stdout and stderr to the call's log files, and remove leftovers of a killed attempt."""
-    paths.folder.mkdir(parents=True, exist_ok=True)
     for descriptor, path in ((1, paths.stdout), (2, paths.stdout if stderr_to_stdout else paths.stderr)):
+        make_private_file(path)
         with path.open("ab") as file:
             os.dup2(file.fileno(), descriptor)
     # submitit refuses to save a pickle if its temporary file already exists.

@@ -1,0 +1,17 @@
+"""The flags of a command that decide how a changed training job may continue."""
+
+from dataclasses import dataclass
+
+__all__: list[str] = []
+
+
+@dataclass(frozen=True, kw_only=True)
+class BranchOptions:
+    """What a command allows when it chooses the checkpoint of a changed training job."""
+
+    is_dry_run: bool = False
+    """Whether to ask no question, and to protect no checkpoint from deletion."""
+    may_restart: bool = False
+    """Whether a job that cannot continue starts over without a question (``--use-new-inputs``)."""
+    trusts_sizes: bool = False
+    """Whether token shards of the earlier sizes at a new path count as moved (``--keep-old-inputs``)."""

@@ -1,0 +1,94 @@
+"""Describe many local files by a few digests, so that a later command can detect a change.
+
+A map does this for a folder that is an item, and a datatrove script for the files of its readers. Neither has
+a plan in which it could store a version for each file.
+"""
+
+import contextlib
+import hashlib
+import os
+import stat
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+__all__: list[str] = []
+
+MAX_HASHED_BYTES = 100_000_000
+MAX_HASHED_FILES = 1000
+"""The content of more bytes or files than this gets no digest."""
+
+
+class Fingerprint(NamedTuple):
+    """The digests of a set of files. Runs store it as a list, so new fields go at the end."""
+
+    sizes: str
+    """The digest of the files' names and sizes."""
+    times: str
+    """The digest of their modification times."""
+    content: str = ""
+    """The digest of their bytes. Empty if the files are large or unreadable."""
+
+
+class LocalFiles:
+    """The regular files among some paths relative to a folder, as they were when this object was created.
+
+    Attributes:
+        statuses: the status of each file, by its relative path.
+    """
+
+    def __init__(self, folder: str, names: Iterable[str]) -> None:
+        self._folder = folder
+        statuses = {}
+        for name in sorted(names):
+            with contextlib.suppress(OSError):  # a broken link, or a file that was deleted meanwhile
+                statuses[name] = os.stat(os.path.join(folder, name))
+        self.statuses: Mapping[str, os.stat_result] = {
+            name: status for name, status in statuses.items() if stat.S_ISREG(status.st_mode)
+        }
+
+    def take_fingerprint(self, *, with_content: bool = True) -> Fingerprint:
+        """Return the digests of the files."""
+        return Fingerprint(
+            sizes=_digest([(name, status.st_size) for name, status in self.statuses.items()]),
+            times=_digest([status.st_mtime_ns for status in self.statuses.values()]),
+            content=self._digest_content() if with_content else "",
+        )
+
+    def compare(self, recorded: Fingerprint) -> Literal["same", "changed", "unknown"]:
+        """Compare the files with an earlier fingerprint. Large files with new times are "unknown"."""
+        current = self.take_fingerprint(with_content=False)
+        if current.sizes != recorded.sizes:
+            return "changed"
+        if current.times == recorded.times:
+            return "same"
+        content = self._digest_content() if recorded.content else ""
+        if not content:
+            return "unknown"
+        return "same" if content == recorded.content else "changed"
+
+    def _digest_content(self) -> str:
+        num_bytes = sum(status.st_size for status in self.statuses.values())
+        if num_bytes > MAX_HASHED_BYTES or len(self.statuses) > MAX_HASHED_FILES:
+            return ""
+        checksums = []
+        try:
+            for name in self.statuses:
+                with open(os.path.join(self._folder, name), "rb") as file:
+                    checksums.append(hashlib.file_digest(file, "sha256").hexdigest())
+        except OSError:
+            return ""
+        return _digest(checksums)
+
+
+def list_folder(folder: str) -> LocalFiles:
+    """Return the files below a folder, without hidden ones and Python's caches."""
+    names = []
+    for parent, subfolders, files in os.walk(folder):
+        subfolders[:] = [name for name in subfolders if not name.startswith(".") and name != "__pycache__"]
+        prefix = os.path.relpath(parent, folder)
+        names += [os.path.join(prefix, name) for name in files if not name.startswith(".")]
+    return LocalFiles(folder, names)
+
+
+def _digest(values: object) -> str:
+    return hashlib.sha256(ascii(values).encode()).hexdigest()[:32]
