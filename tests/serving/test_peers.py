@@ -56,7 +56,7 @@ def test_serve_takes_no_client_address_from_a_header():
 
 
 def test_server_needs_a_key_where_accounts_cannot_be_told_apart(monkeypatch):
-    monkeypatch.setattr(peers, "_IPV4_TABLE", "/missing")
+    monkeypatch.setattr(peers, "IPV4_SOCKET_TABLE", "/missing")
     check_address("127.0.0.1", "key")
     with pytest.raises(ConfigError, match="--api-key-file"):
         check_address("127.0.0.1", "")

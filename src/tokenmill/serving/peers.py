@@ -13,12 +13,12 @@ import ipaddress
 import os
 import struct
 
+from tokenmill.base.system import IPV4_SOCKET_TABLE, IPV6_SOCKET_TABLE
+
 __all__: list[str] = []
 
 Address = tuple[str, int]
 """An IP address and a port."""
-_IPV4_TABLE = "/proc/net/tcp"
-_IPV6_TABLE = "/proc/net/tcp6"
 _UID_COLUMN = 7
 _INODE_COLUMN = 9
 _MAX_READS = 3
@@ -27,7 +27,7 @@ _MAX_READS = 3
 
 def can_identify_peers() -> bool:
     """Return whether this system lists the owners of its sockets."""
-    return os.access(_IPV4_TABLE, os.R_OK)
+    return os.access(IPV4_SOCKET_TABLE, os.R_OK)
 
 
 def find_peer_uid(client: Address, server: Address) -> int | None:
@@ -37,12 +37,12 @@ def find_peer_uid(client: Address, server: Address) -> int | None:
     except ValueError:  # a client in this process, as in tests, has a name instead
         return os.geteuid()
     if ip_version == 6:
-        rows = {_IPV6_TABLE: f" {_encode(client)} {_encode(server)} "}
+        rows = {IPV6_SOCKET_TABLE: f" {_encode(client)} {_encode(server)} "}
     else:  # a client such as Java's reaches an IPv4 address through an IPv6 socket
         mapped_client, mapped_server = ((f"::ffff:{host}", port) for host, port in (client, server))
         rows = {
-            _IPV4_TABLE: f" {_encode(client)} {_encode(server)} ",
-            _IPV6_TABLE: f" {_encode(mapped_client)} {_encode(mapped_server)} ",
+            IPV4_SOCKET_TABLE: f" {_encode(client)} {_encode(server)} ",
+            IPV6_SOCKET_TABLE: f" {_encode(mapped_client)} {_encode(mapped_server)} ",
         }
     for _ in range(_MAX_READS):
         for table, addresses in rows.items():
@@ -56,11 +56,9 @@ def _read_uid(table: str, addresses: str) -> int | None:
     """Return the owner of the open socket whose row has these local and remote addresses, if there is one."""
     # A kernel without IPv6 has no table for it.
     with contextlib.suppress(FileNotFoundError), open(table, encoding="ascii") as lines:
-        for line in lines:
-            if addresses in line:
-                columns = line.split()
-                if columns[_INODE_COLUMN] != "0":  # a closed socket has no inode, and may be listed as root's
-                    return int(columns[_UID_COLUMN])
+        for columns in (line.split() for line in lines if addresses in line):
+            if columns[_INODE_COLUMN] != "0":  # a closed socket has no inode, and may be listed as root's
+                return int(columns[_UID_COLUMN])
     return None
 
 
