@@ -186,7 +186,9 @@ def _alert(folder: JobFolder, verdict: Verdict, nodes: Sequence[str]) -> None:
             kind=_EVENT_KINDS[verdict.kind], text=text, job=job, key=verdict.attempt, details=details
         )
         record_event(folder.run_url, event)
-    if verdict.kind != "mistake":  # a user's mistake gets no restart, and the run's end is notified anyway
+    # A user's mistake gets no restart, nor does an error of a job with one try. The run's end is notified.
+    is_only_try = verdict.kind == "error" and not verdict.excluded and folder.job.resources.max_attempts == 1
+    if verdict.kind != "mistake" and not is_only_try:
         text += "; the job restarts by itself, unless a notification of its failure follows"
         event = Event(kind="restart", text=text, job=job, key=verdict.attempt, details=details)
         record_event(folder.run_url, event)
