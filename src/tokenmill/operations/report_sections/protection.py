@@ -68,15 +68,12 @@ def refuse_unchecked_blocklists(report: Mapping[str, Any]) -> None:
     """
     for job in report["jobs"]:
         counters = job["counters"]
-        has_only_placeholders = any(name.endswith("/entry_hits") for name in counters) and not _list_hits(
-            counters
-        )
+        counts_entries = any(name.endswith("/entry_hits") for name in counters)
+        if counts_entries and not _list_hits(counters):  # the only entries are the placeholders
+            continue
         for name, num_unchecked in counters.items():
             block, _, reason = name.partition("/unjudged/")
-            is_unchecked = (
-                reason == "no_url" and 0 < counters.get(f"{block}/documents_in", 0) <= num_unchecked
-            )
-            if is_unchecked and not has_only_placeholders:
+            if reason == "no_url" and 0 < counters.get(f"{block}/documents_in", 0) <= num_unchecked:
                 fix = FixScope(job=job["name"]).render("--set jobs.JOB.config.reader.url_key=NAME")
                 raise InputError(
                     f"the blocklist of the block {block} has checked no document, since none has a URL",
