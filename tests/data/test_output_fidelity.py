@@ -56,6 +56,12 @@ def test_csv_cell_comes_back_unchanged_unless_it_could_call_something():
     assert rows == [["text", "@type"], *([cell] * 2 for cell in unchanged + [f"'{call}" for call in calls])]
 
 
+def test_csv_cell_depends_on_neither_the_escape_nor_the_name_of_its_column():
+    table = "text,'@a,@b,metadata\nx,- apple,'- pear,a\ny,@anna,'@bob,1.50\n"
+    Path("in.csv").write_text(table)
+    assert select("in.csv") == table
+
+
 def test_text_of_another_source_is_escaped_and_is_read_back_without_the_apostrophe():
     texts = ["- apple", "=1+1", "'=1+1", "'tis", "'-5", "'@anna hi'", "- the dogs'"]
     write_rows("a.csv", [({"text": text, "@type": text}, RowLayout()) for text in texts])

@@ -22,6 +22,8 @@ __all__: list[str] = []
 LAYOUT_KEY = "tokenmill_row"
 _MAX_CACHED = 64  # small, because the spellings of a layout may hold a whole cell
 Pairs = tuple[tuple[str, str], ...]
+_TEXT_LISTS = ("columns", "nested", "text_from", "nan_columns", "escaped", "escaped_names", "big_integers")
+"""The fields of a layout that are tuples of strings."""
 
 
 class RowLayout(NamedTuple):
@@ -63,7 +65,9 @@ class RowLayout(NamedTuple):
     nan_columns: tuple[str, ...] = ()
     """The Parquet or Arrow columns in which a null among floats stands for NaN, which JSON lacks."""
     escaped: tuple[str, ...] = ()
-    """The CSV columns whose cell or name was escaped with an apostrophe (see ``formats.formulas``)."""
+    """The CSV columns whose cell was escaped with an apostrophe (see ``formats.formulas``)."""
+    escaped_names: tuple[str, ...] = ()
+    """The CSV columns whose name was escaped in the same way."""
     big_integers: tuple[str, ...] = ()
     """The paths to the JSON integers that are stored as strings (see ``formats.big_integers``)."""
 
@@ -94,7 +98,7 @@ def load_layout(text: str) -> RowLayout | None:
     """Parse the JSON from ``dump_layout``, or return None if the text is not a valid layout."""
     try:
         fields = orjson.loads(text)
-        for name in ("columns", "nested", "text_from", "nan_columns", "escaped", "big_integers"):
+        for name in _TEXT_LISTS:
             fields[name] = tuple(map(str, fields.get(name, ())))
         for name in ("places", "moved", "spellings", "types", "number_formats"):
             fields[name] = tuple((str(key), str(value)) for key, value in fields.get(name, ()))

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from tokenmill.data.document import Document
 from tokenmill.data.formats.big_integers import restore_big_integers
+from tokenmill.data.formats.formulas import escape_formula
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.row_layout import Pairs, RowLayout, list_text_cells
 
@@ -36,6 +37,8 @@ class CellTypes(NamedTuple):
     nan_columns: tuple[str, ...] = ()
     unescaped: frozenset[str] = frozenset()
     """The columns whose cells were in a CSV file without an apostrophe before them."""
+    unescaped_names: frozenset[str] = frozenset()
+    """The column names, such as ``@id``, that were in a CSV file without the apostrophe of other texts."""
 
 
 @functools.lru_cache(maxsize=64)
@@ -44,6 +47,7 @@ def find_cell_types(layout: RowLayout | None) -> CellTypes:
     if layout is None:
         return CellTypes()
     texts = list_text_cells(layout)
+    csv_columns = texts if layout.source == "csv" else frozenset[str]()
     return CellTypes(
         declared=layout.types,
         texts=texts,
@@ -51,7 +55,10 @@ def find_cell_types(layout: RowLayout | None) -> CellTypes:
         number_formats=layout.number_formats,
         has_byte_order_mark=layout.has_byte_order_mark,
         nan_columns=layout.nan_columns,
-        unescaped=texts.difference(layout.escaped) if layout.source == "csv" else frozenset(),
+        unescaped=csv_columns.difference(layout.escaped),
+        unescaped_names=frozenset(
+            name for name in csv_columns.difference(layout.escaped_names) if escape_formula(name) != name
+        ),
     )
 
 

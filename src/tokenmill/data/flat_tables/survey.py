@@ -25,7 +25,6 @@ from tokenmill.data.formats.column_types import (
     merge_types,
 )
 from tokenmill.data.formats.declared_types import DeclaredType, is_writable, merge_declared, split_type
-from tokenmill.data.formats.formulas import escape_formula
 
 __all__: list[str] = []
 
@@ -76,7 +75,7 @@ class TablePlan(NamedTuple):
     columns: Mapping[str, ColumnPlan]
     has_byte_order_mark: bool
     unescaped_names: frozenset[str] = frozenset()
-    """The column names, such as ``@id``, that were in a CSV file without the apostrophe of other texts."""
+    """As in ``CellTypes``."""
 
     def read_values(self, batch: RowBatch, name: str) -> Sequence[Any]:
         """Return a batch's values in one column.
@@ -173,7 +172,7 @@ class TableSurvey:
         self.num_rows += batch.num_rows
         self.notes |= batch.notes
         self.has_byte_order_mark |= batch.types.has_byte_order_mark
-        self.unescaped_names.update(name for name in batch.types.unescaped if escape_formula(name) != name)
+        self.unescaped_names |= batch.types.unescaped_names
         declared = dict(batch.types.declared)
         formats = dict(batch.types.number_formats)
         for name, cells in batch.columns.items():

@@ -176,13 +176,15 @@ def _documents(
 
     is_workbook = source.layout.source == "xlsx"
     escaped_names = () if is_workbook else _unescape_cells(names, list(header.names))
+    if escaped_names:
+        source = replace(source, layout=source.layout._replace(escaped_names=escaped_names))
 
     @functools.lru_cache(maxsize=_MAX_CONTEXTS)
     def with_escaped(columns: tuple[str, ...]) -> ReadContext:
         return replace(source, layout=source.layout._replace(escaped=columns))
 
     for number, row in itertools.chain(sample, rows):
-        escaped = () if is_workbook else escaped_names + _unescape_cells(names, row)
+        escaped = () if is_workbook else _unescape_cells(names, row)
         if not is_document or source.returns_table:
             row.extend([""] * (len(names) - len(row)))
         # Empty cells at the end of a row may be missing or in excess, but all others must fit the header.
@@ -196,7 +198,9 @@ def _documents(
         if is_document and record.get(config.text_key) == "":
             record[config.text_key] = None  # as in JSON and Parquet; CSV has no null
         if isinstance(record.get("metadata"), str) and source.form != "rows":
-            record["metadata"] = object_of(record["metadata"])
+            metadata = object_of(record["metadata"])
+            if isinstance(metadata, dict):
+                record["metadata"] = metadata
         if invalid_offsets:
             record = source.repair(record)
         source = _with_number_formats(source, names, number)
