@@ -118,11 +118,20 @@ def _find_pandas_table(value: Mapping[str, Any]) -> Rows | None:
             return data
         rows = [{name: cell for name, cell in row.items() if name != "index"} for row in data]
         return _add_labels(rows, [row.get("index") for row in data])
+    return _find_numbered_table(value)
+
+
+def _find_numbered_table(value: Mapping[str, Any]) -> Rows | None:
+    """Return the rows of an object of objects, if the keys of one of its two levels are numbers."""
     if not _has_only(dict, value.values()):
         return None
     if _have_same_keys(value.values()) and _are_numbers(next(iter(value.values()))):
         return _transpose(value)
-    return list(value.values()) if _are_numbers(value) else None
+    if not _are_numbers(value):
+        return None
+    # Other programs write this form too, with the id of each row as its key.
+    are_positions = value.keys() == set(map(str, range(len(value))))
+    return [row if are_positions else {"index": label} | row for label, row in value.items()]
 
 
 def _find_lists(value: Mapping[str, Any]) -> Rows | None:
