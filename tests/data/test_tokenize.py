@@ -335,7 +335,7 @@ def test_tokenize_falls_back_and_reports_when_the_fast_encoder_gives_different_i
     assert ["tokenizers", 1] in next(f["rows"] for f in task.report.figures if f["title"] == "Encoder")
 
 
-def test_text_with_a_lone_surrogate_is_skipped_and_counted_as_broken(tmp_path: Path, documents: Path) -> None:
+def test_lone_surrogate_is_tokenized_as_the_replacement_character(tmp_path: Path, documents: Path) -> None:
     tokenizer_file = trained(tmp_path / "tokenizer", documents)
     task = task_for(tmp_path / "tokens", documents=[documents], tokenizer=[tokenizer_file])
     tokenizer = Tokenizer.load(str(tokenizer_file))
@@ -343,8 +343,8 @@ def test_text_with_a_lone_surrogate_is_skipped_and_counted_as_broken(tmp_path: P
         Document(id=str(i), text=text) for i, text in enumerate(("one", "\ud800", "größer\udfff", "größer"))
     ]
     batches = list(encode_documents(task, TokenizeConfig(), tokenizer, documents=iter(given)))
-    assert [document.id for batch, _ in batches for document in batch] == ["0", "3"]
-    assert task.counters.values["broken/lone_surrogate"] == 2
+    texts = [document.text for batch, _ in batches for document in batch]
+    assert texts == ["one", "\ufffd", "größer\ufffd", "größer"]
 
 
 def test_tokenization_batches_are_limited_by_text_size(tmp_path: Path, documents: Path) -> None:

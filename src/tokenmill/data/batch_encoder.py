@@ -7,6 +7,7 @@ Text is encoded with the fast ``gigatoken`` library where possible, and otherwis
 import contextlib
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 
@@ -47,13 +48,13 @@ class BatchEncoder:
         self._num_slow_bytes = 0
 
     def encode(self, batch: Sequence[Document]) -> tuple[Sequence[Document], Encoded]:
-        """Return the documents whose text is valid Unicode, and their ids."""
+        """Return the documents, with texts that are valid Unicode, and their ids."""
         tokenizer = self._tokenizer
         texts = list_field(batch, "text")
         encoded = self._encode_packed(texts) if isinstance(texts, PackedTexts) else None
         if encoded is not None:
             return batch, encoded
-        valid, utf8, errors = _encode_utf8(batch)
+        valid, utf8 = _encode_utf8(batch)
         texts = list_field(valid, "text")
         if texts and self._num_checked < _CHECKED_TEXTS:
             self._check(texts)
@@ -70,9 +71,6 @@ class BatchEncoder:
             self._task.counters.add("empty_text_documents", utf8.count(b""))
         self._num_bytes += sum(map(len, utf8))
         self._num_slow_bytes += tokenizer.num_slow_bytes - slow_before
-        for error in errors:
-            self._task.log.warning("broken: %s", error)
-            self._task.counters.add("broken/lone_surrogate", 1)
         return valid, ids
 
     def report(self) -> None:
@@ -162,17 +160,12 @@ def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
         task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
 
 
-def _encode_utf8(batch: Sequence[Document]) -> tuple[Sequence[Document], list[bytes], list[str]]:
-    """Return the documents whose text can be encoded as UTF-8, those bytes, and the error messages."""
+def _encode_utf8(batch: Sequence[Document]) -> tuple[Sequence[Document], list[bytes]]:
+    """Return the documents and their texts in UTF-8. Half a surrogate pair becomes U+FFFD, as in readers."""
     with contextlib.suppress(UnicodeEncodeError):
-        return batch, list(map(str.encode, list_field(batch, "text"))), []
-    valid = []
-    utf8 = []
-    errors = []
-    for document in batch:
-        try:
-            utf8.append(document.text.encode())
-            valid.append(document)
-        except UnicodeEncodeError as error:
-            errors.append(f"{document.id}: {error}")
-    return valid, utf8, errors
+        return batch, list(map(str.encode, list_field(batch, "text")))
+    valid = [
+        replace(document, text=document.text.encode("utf-16", "surrogatepass").decode("utf-16", "replace"))
+        for document in batch
+    ]
+    return valid, [document.text.encode() for document in valid]
