@@ -6,23 +6,30 @@ import pytest
 
 import tokenmill
 from tokenmill.errors import InputError
+from tokenmill.operations.watch import Watcher
 
 
 @pytest.mark.not_quick
-def test_typed_blocklist_fails_the_run_if_no_document_has_a_url(tmp_path):
+def test_typed_blocklist_that_meets_no_url_fails_its_job_before_the_next_one_runs(tmp_path):
     (tmp_path / "rows.jsonl").write_text('{"text": "a", "link": "https://bad.test/a"}\n')
     job = {
         "entry": "tokenmill.data.pipeline.run",
         "inputs": {"source": "documents"},
         "config": {"blocks": [{"kind": "url"}]},
     }
-    recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/rows.jsonl"}, "jobs": {"read": job}}
+    jobs = {"read": job, "next": {"entry": job["entry"], "inputs": {"source": "read"}}}
+    recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/rows.jsonl"}, "jobs": jobs}
     (tmp_path / "own.yaml").write_text(json.dumps(recipe))
 
     def run(*overrides):
         blocklist = "jobs.read.config.blocks.url.domains=[other.test]"
         tokenmill.run(tmp_path / "own.yaml", tmp_path / "run", [blocklist, *overrides], executor="local")
 
+    def read_states():
+        return [view.status.state for view in Watcher(str(tmp_path / "run")).poll()]
+
     with pytest.raises(InputError, match=r"(?s)has checked no document.*url_key=NAME"):
         run()
+    assert read_states() == ["failed", "waiting"]
     run("jobs.read.config.reader.url_key=link")
+    assert read_states() == ["complete", "complete"]
