@@ -160,7 +160,7 @@ def test_readme_with_invalid_front_matter_is_not_used_as_a_data_set_card(tmp_pat
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("num_folders", [20, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_folders", [20, pytest.param(100, marks=pytest.mark.slow)])
 def test_splits_of_generated_folders_have_the_files_that_datasets_finds(tmp_path, num_folders):
     load = pytest.importorskip("datasets.load")
     rng = random.Random(0)

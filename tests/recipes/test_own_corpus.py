@@ -455,7 +455,7 @@ def test_dedup_keeps_the_first_of_identical_rows(write, tmp_path):
 
 
 @pytest.mark.not_quick
-def test_dedup_and_publish_warn_about_columns_that_contain_nan(tmp_path):
+def test_dedup_and_publish_keep_nan(tmp_path):
     arrow = pytest.importorskip("pyarrow")
     columns = {"share": [float("nan"), 0.5], "vector": [[1.0], [float("nan")]], "gap": [None, 0.5]}
     table = arrow.table({"text": [make_story("a"), make_story("b")], **columns})
@@ -465,8 +465,10 @@ def test_dedup_and_publish_warn_about_columns_that_contain_nan(tmp_path):
         ("publish", "--data", tmp_path / "dedup", "--to", tmp_path / "public"),
     ]
     for words in commands:
-        output = run_command("run", *words, "--keep-columns", "-o", tmp_path / words[0]).output
-        assert [name for name in columns if f"NaN in the column {name} " in output] == ["share", "vector"]
+        run_command("run", *words, "--keep-columns", "-o", tmp_path / words[0])
+    for path in tmp_path / "kept.parquet", tmp_path / "public/data":
+        rows = pytest.importorskip("pyarrow.parquet").read_table(path).to_pylist()
+        assert repr(rows) == repr(table.to_pylist())
 
 
 def run_released_recipe(tmp_path, *words):

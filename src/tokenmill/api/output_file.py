@@ -154,11 +154,10 @@ def _read_input_columns(run_dir: str) -> list[str]:
             continue
         config = yaml_values.build(ReaderConfig, reader, f"job {folder.job.name}")
         pieces = folder.list_planned_pieces(config.input or next(iter(folder.job.inputs)))
-        for piece in pieces:
-            if has_rows(piece.name) and not is_description(piece.name):
-                with contextlib.suppress(TokenmillError):  # the input may have been deleted since
-                    return read_column_names(piece, config) or list(FIXED)
-                break
+        tables = (piece for piece in pieces if has_rows(piece.name) and not is_description(piece.name))
+        if table := next(tables, None):
+            with contextlib.suppress(TokenmillError):  # the input may have been deleted since
+                return read_column_names(table, config) or list(FIXED)
     return list(FIXED)
 
 

@@ -20,18 +20,24 @@ def refuse_english_filters(recipe: Recipe) -> None:
     labels_by_output: dict[str, Sequence[str]] = {}
     for job in recipe.in_order():
         labels = [label for source in job.inputs.values() for label in labels_by_output.get(source, ())]
-        keeps_only_english_pages = False
-        for block in _list_blocks(job):
-            if block.get("kind") == "page_language":
-                keeps_only_english_pages = list(block.get("languages", ["en"])) == ["en"]
-            elif block.get("kind") == "language":
-                labels = list(block.get("languages", ["en"])) or labels  # an empty list drops nothing
-                if keeps_only_english_pages:
-                    _check_page_language(job, labels)
-            elif block.get("kind") == "gopher_quality":
-                _check_stop_words(job, block, labels)
+        labels = _check_job(job, labels)
         labels_by_output[job.name] = labels
         labels_by_output[f"{job.name}.{find_documents_port(job)}"] = labels
+
+
+def _check_job(job: Job, labels: list[str]) -> list[str]:
+    """Check the blocks of a job that gets the languages ``labels``, and return those that it keeps."""
+    keeps_only_english_pages = False
+    for block in _list_blocks(job):
+        if block.get("kind") == "page_language":
+            keeps_only_english_pages = list(block.get("languages", ["en"])) == ["en"]
+        elif block.get("kind") == "language":
+            labels = list(block.get("languages", ["en"])) or labels  # an empty list drops nothing
+            if keeps_only_english_pages:
+                _check_page_language(job, labels)
+        elif block.get("kind") == "gopher_quality":
+            _check_stop_words(job, block, labels)
+    return labels
 
 
 def _list_blocks(job: Job) -> Iterator[Mapping[str, Any]]:
