@@ -78,14 +78,14 @@ def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: Reru
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)
     changes = code.list_changes()
-    doubtful = code.list_doubtful_configs()
+    doubtful = code.list_doubtful_files()
     if changes or (doubtful and options.uses_new):
         names = describe_changes(changes + doubtful)
         print_note(f"the command runs again, since its code or a config has changed: {names}")
         return True
     if doubtful:
         raise InputChangedError(
-            "the command has finished before, but a file has changed that may be one of its configs",
+            "the command has finished before, but a file has changed that it may read",
             where=describe_changes(doubtful),
             fix="to run the command again, add --use-new-inputs; if the command does not read the file, "
             "add --keep-old-inputs",

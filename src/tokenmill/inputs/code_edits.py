@@ -44,7 +44,7 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
             script = finder.inspect_script(job)
             digests: Mapping[str, str] = script.digests
             # An unfinished script resumes by itself.
-            changed_files = script.list_changes() + script.list_doubtful_configs() if folder.done() else []
+            changed_files = script.list_changes() + script.list_doubtful_files() if folder.done() else []
         else:
             digests = _omit_written_files(
                 modules.digests(job, recipe.jobs), modules, run_url, nodes[job.name]

@@ -134,6 +134,7 @@ def test_editing_a_file_that_a_script_job_uses_is_detected_as_a_code_change(
         write(name, edited)
     if is_job_running and (command, name) in MAY_BE_OUTPUTS:
         assert (executions.changes(), executions.uncertain()) == ([], [name])
+        assert executions.inspect().list_doubtful_files() == [name]
     else:
         assert (executions.changes(), executions.uncertain()) == ([name], [])
     executions.run()
@@ -162,9 +163,7 @@ def test_edit_of_a_config_that_the_command_does_not_name_is_told_from_an_output(
 ):
     def judge():
         code = executions.inspect()
-        return "".join(
-            ["change"] * len(code.list_changes()) + ["doubtful"] * len(code.list_doubtful_configs())
-        )
+        return "".join(["change"] * len(code.list_changes()) + ["doubtful"] * len(code.list_doubtful_files()))
 
     write("util.py", "load('config.yaml', 'model.json')\nsave(f'{folder}/config.yaml', 'used_config.yaml')")
     write("best/model.safetensors")
@@ -262,7 +261,7 @@ def test_overwriting_a_preexisting_output_file_is_not_a_code_change(
     write("util.py", "open('version.py', 'w').close(); import version")
     write(name, "# of another command")
     executions.run(f"python train.py {arguments}", {name: "# new"})
-    assert executions.changes() == []
+    assert executions.changes() == executions.inspect().list_doubtful_files() == []
     assert executions.uncertain() == ([name] if is_uncertain else [])
 
 

@@ -45,6 +45,11 @@ def names_config(name: str) -> bool:
     return bool(_CONFIG_WORD.search(name))
 
 
+def names_output(name: str) -> bool:
+    """Return whether the name of a folder or an option suggests that a script writes there."""
+    return bool(_OUTPUT_WORD.search(name)) and not names_config(name)
+
+
 def is_recipe(data: bytes) -> bool:
     """Return whether a file is a recipe, which tokenmill reads and the script does not."""
     return bool(_RECIPE.search(data))

@@ -15,8 +15,8 @@ each difference from that record is classified by heuristics:
   output each time that the script writes it again.
 - A *change* makes a finished command run again. It is an edit of a recorded file, or a new module that an
   import or a dotted name leads to.
-- A *doubtful config* has changed, but may be an output. A finished command is refused until the user decides.
-- Any other difference is *uncertain*, such as a recorded file that changed while the script ran. Running
+- A *doubtful* file has changed, but may be an output. A finished command is refused until the user decides.
+- Any other difference is *uncertain*, such as a recorded file that the script seems to rewrite. Running
   again could overwrite results, so the user only gets a note. The file is still frozen and recorded.
 """
 
@@ -126,10 +126,9 @@ class ScriptCode:
             ]
         return sorted(map(self._relative_path, changes))
 
-    def list_doubtful_configs(self) -> list[str]:
-        """Return the changed configs of which it is unknown whether the user or a script has written them."""
-        edited = [path for path in self._edited_paths if self._is_unnamed_config(path)]
-        return sorted(self._relative_path(path) for path in edited if self._judge_config(path) == "doubtful")
+    def list_doubtful_files(self) -> list[str]:
+        """Return the changed files of which it is unknown whether the user or a script has written them."""
+        return sorted(self._relative_path(path) for path in self._edited_paths if self._is_doubtful(path))
 
     def list_uncertain_files(self) -> list[str]:
         """Return the files that differ from the job's record, but are neither outputs nor certain changes."""
@@ -160,6 +159,18 @@ class ScriptCode:
         selected = project_configs.select_configs({name: sizes[path] for name, path in paths.items()})
         files = read_files(paths[name] for name in selected)
         return {path: file for path, file in files.items() if not project_configs.is_recipe(file.data)}
+
+    def _is_doubtful(self, path: str) -> bool:
+        if self._is_unnamed_config(path):
+            return self._judge_config(path) == "doubtful"
+        if path in self._outputs or not self._may_be_rewritten(path):
+            return False
+        # The file changed while the script ran. Users often edit code and configs during a long job.
+        if project_configs.names_output(os.path.dirname(self._relative_path(path))):
+            return False
+        if named := self._named_files.get(path):
+            return not (named.may_be_output or project_configs.names_output(named.option))
+        return not self._is_quoted(path)
 
     def _is_unnamed_config(self, path: str) -> bool:
         return path.endswith(CONFIG_SUFFIXES) and path not in self._named_files
