@@ -24,6 +24,7 @@ from tokenmill.inputs.other_runs import find_result
 from tokenmill.inputs.pinned_jobs import PinnedJobs
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.job_labels import state_of_run
+from tokenmill.operations.lost_documents import fail_if_lost
 from tokenmill.operations.report import write_report
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.run_folder.files.marks import released_ports
@@ -94,7 +95,7 @@ class Run:
     @property
     def jobs(self) -> dict[str, JobStatus]:
         """The state, shards, counters and message of each job, by name, in dependency order."""
-        return {status.name: status for status in recipe_status(self.path)}
+        return {status.name: fail_if_lost(status) for status in recipe_status(self.path)}
 
     @property
     def state(self) -> str:

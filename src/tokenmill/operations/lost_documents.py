@@ -5,6 +5,8 @@ failed, and the driver starts no job that depends on it. Its shards are kept, so
 loss repeats no work unless it changes the job's config.
 """
 
+from dataclasses import replace
+
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import InputError
@@ -49,3 +51,9 @@ def find_loss(status: JobStatus) -> InputError | None:
     except InputError as error:
         return error
     return None
+
+
+def fail_if_lost(status: JobStatus) -> JobStatus:
+    """Return a job's status, which becomes ``failed`` if the job has lost documents."""
+    loss = find_loss(status)
+    return replace(status, state="failed", message=str(loss)) if loss else status

@@ -22,7 +22,7 @@ from tokenmill.executors.run_state import JobStatus, job_status
 from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.operations.cost import Usage, UsageTracker, count_ranks, prices_of
 from tokenmill.operations.goodput import AttemptHistory, TrainingView, update_message
-from tokenmill.operations.lost_documents import find_loss
+from tokenmill.operations.lost_documents import fail_if_lost
 from tokenmill.operations.planning.planned_times import read_planned_seconds
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.logs import read_log
@@ -170,10 +170,8 @@ class Watcher:
 
 def _show_loss(view: JobView) -> JobView:
     """Show a job as failed if all its shards are done, but it has lost documents."""
-    loss = find_loss(view.status)
-    if loss is None:
-        return view
-    return replace(view, status=replace(view.status, state="failed", message=str(loss)), words=str(loss))
+    status = fail_if_lost(view.status)
+    return view if status is view.status else replace(view, status=status, words=status.message)
 
 
 def _with_budget(views: Sequence[JobView], budget: Mapping[str, Any]) -> list[JobView]:
