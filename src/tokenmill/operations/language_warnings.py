@@ -97,7 +97,9 @@ def refuse_lost_languages(report: Mapping[str, Any], typed_keys: Collection[str]
         is_english_by_default = identification.languages == ["en"] and not has_typed_language
         loss = _describe_english_default(identification) if is_english_by_default else ""
         if loss:
-            raise InputError(f"{loss}\n  or: to keep only the English documents, add --language en")
+            if identification.count("language/documents_out"):
+                loss += "\n  or: to keep only the English documents, add --language en"
+            raise InputError(loss)
         for language in identification.languages:
             if identification.has_typed_threshold(language, typed_keys):
                 continue
