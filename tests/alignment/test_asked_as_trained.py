@@ -161,16 +161,26 @@ class TestAfterTraining:
         configs = load_configs("sft", *SECOND_STAGE, "eval_data=valid.jsonl", "keep_best=macro_f1")
         assert configs["sft"]["task_metrics"][0]["options"]["conversations"]["columns"] == TRAINED
 
-    def test_typed_prompt_column_of_grpo_is_marked_only_if_the_rows_also_have_a_prompt(self):
-        typed = "examples.config.columns.prompt=question"
-        for row, words, expected in (
-            ({"question": "a", "prompt": "b"}, [typed], []),
-            ({"question": "a", "prompt": "b"}, [], None),
-            ({"question": "a"}, [typed], None),
-        ):
-            Path("questions.jsonl").write_text(json.dumps(row))
-            configs = load_configs("grpo", "inputs.model=router", "inputs.problems=questions.jsonl", *words)
-            assert configs["examples"].get("fallback_columns") == expected
+    @pytest.mark.parametrize(("other_column", "is_kept"), [("hint", True), ("prompt", False)])
+    def test_typed_question_keeps_the_examples_of_a_run_unless_they_were_read_from_prompt(
+        self, other_column, is_kept
+    ):
+        write_rows(Path("questions.jsonl"), [{"question": "a"}, {"question": "b", other_column: "c"}])
+        config = {"kind": "prompts", "columns": {"prompt": "question"}, "chat_template": "plain"}
+        job = {
+            "entry": "tokenmill.alignment.prepare.run",
+            "inputs": {"rows": "rows", "tokenizer": "tokenizer"},
+            "config": config,
+        }
+        inputs = {"rows": "questions.jsonl", "tokenizer": "tokenizer.json"}
+        Path("mine.yaml").write_text(
+            json.dumps({"name": "mine", "inputs": inputs, "jobs": {"examples": job}})
+        )
+        command = "run mine.yaml --executor local --run-dir run"
+        tokenmill(command)  # the job that earlier releases also made for the typed name
+        first = folders_of("run")["examples"]
+        tokenmill(f"{command} --set jobs.examples.config.columns.prompt=question")
+        assert (folders_of("run")["examples"].folder_name == first.folder_name) == is_kept
 
     def test_task_metrics_that_are_set_by_hand_are_refused(self):
         with pytest.raises(ConfigError, match="task_metrics is filled in by tokenmill"):

@@ -291,6 +291,14 @@ def test_prompts_without_a_reward_are_left_out_and_counted(small, tmp_path, monk
         trained("rloo", small, tmp_path / "b", rewards=[VOWELS])
 
 
+def test_training_fails_if_too_many_prompts_have_no_reward(small, tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "tools.lib.alignment_jobs.vowels", lambda prompts, **_: [None, *range(1, len(prompts))]
+    )
+    with pytest.raises(TrainingError, match=r"(?s)too many prompts.*step 2"):
+        trained("rloo", small, tmp_path, rewards=[VOWELS], max_unscored_share=0.01)
+
+
 def test_step_makes_no_update_when_the_judge_refuses_its_only_prompt(small, tmp_path, monkeypatch):
     are_refused = iter([True, False, True, True, True, True])
 

@@ -121,6 +121,7 @@ def test_prompt_examples_have_the_same_token_ids_as_chat_prompts():
         ("conversations", {"messages": "1"}, "wrong_type"),
         ("conversations", {"prompt": "1", "completion": "2", "label": False}, "undesirable"),
         ("conversations", {"text": "12", "label": "spam"}, "unused_label"),
+        ("conversations", {"text": "12", "label": True}, "unused_label"),
         ("conversations", {"text": "12", "input_ids": [1, 2], "labels": [-100, 2]}, "text_and_ids"),
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "2"}, "equal_answers"),
         ("preferences", {"prompt": "1", "chosen": "2", "rejected": "3", "margin": "nan"}, "wrong_type"),
@@ -134,6 +135,12 @@ def test_prompt_examples_have_the_same_token_ids_as_chat_prompts():
 def test_unusable_row_raises_row_error_with_the_reason(kind, row, reason):
     with pytest.raises(RowError, match=reason):
         shown(kind, row)
+
+
+def test_preference_row_is_refused_if_the_template_rewrites_a_turn_of_its_answer():
+    row = {"chosen": chat("1", "2|3", "4", "5"), "rejected": chat("1", "6|7", "4", "5")}
+    with pytest.raises(RowError, match="rewritten_turns"):
+        shown("preferences", row, "(m.content if loop.last else m.content.split('|')[-1])")
 
 
 def test_chat_template_that_renders_no_content_raises_no_labels_error():

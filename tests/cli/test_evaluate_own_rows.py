@@ -27,6 +27,7 @@ from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.recipes.benchmarks import Benchmarking
 from tokenmill.recipes.benchmarks_config import BenchmarkedModel, BenchmarksConfig
+from tokenmill.recipes.preflight import tokens_needed
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -394,3 +395,15 @@ def test_choice_columns_that_the_model_would_not_see_are_refused_with_a_working_
     Path("choices.yaml").write_text("# edited by the user\n")
     assert subprocess.run(["sh", "-c", fix.splitlines()[-1]], check=False).returncode != 0
     assert Path("choices.yaml").read_text() == "# edited by the user\n"
+
+
+def test_own_rows_need_a_context_for_all_but_one_percent_of_them(trained_model, tmp_path):
+    tokenizer = load_tokenizer(trained_model.tokenizer)
+    manager = TaskManager("", {}, {}, (), ())
+    needed = []
+    for num_long in (2, 3):
+        questions = ["Why?"] * (200 - num_long) + ["Why not? " * 500] * num_long
+        path = tmp_path / f"quiz{num_long}.jsonl"
+        path.write_text("\n".join(json.dumps({"question": text, "answer": "yes"}) for text in questions))
+        needed += tokens_needed(manager, [whole_file(str(path))], tokenizer).values()
+    assert needed[0] < 500 < needed[1]

@@ -114,6 +114,7 @@ def test_evaluation_fails_if_the_model_is_replaced_while_it_runs(server):
     server.events = {2: replace_model}
     with pytest.raises(JobError, match="another model under the name mine"):
         score(server)
+    server.card = VLLM[0]  # the answer of the other model must not be kept for this one
     assert score(server) == 1
 
 

@@ -151,17 +151,16 @@ def list_warnings(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> li
 def find_absent_columns(config: PrepareConfig, shards: Iterable[Shard], names: Iterable[str]) -> list[str]:
     """Return those of the column ``names`` that no row has. Reading stops once all are found."""
     absent = list(names)
-    for shard in shards:
-        for piece in (*shard.inputs.get("rows", ()), *shard.inputs.get("heldout_rows", ())):
-            if not absent:
-                return []
-            for _, row in read_chat_rows(
-                [piece], config.reader, config.columns, Account(), config.only_columns
-            ):
-                with contextlib.suppress(RowError):  # the job reports malformed rows
-                    absent = [name for name in absent if not has_column(row, name)]
-                if not absent:
-                    break
+    if not absent:
+        return []
+    pieces = [
+        piece for shard in shards for name in ("rows", "heldout_rows") for piece in shard.inputs.get(name, ())
+    ]
+    for _, row in read_chat_rows(pieces, config.reader, config.columns, Account(), config.only_columns):
+        with contextlib.suppress(RowError):  # the job reports malformed rows
+            absent = [name for name in absent if not has_column(row, name)]
+        if not absent:
+            break
     return absent
 
 

@@ -148,8 +148,7 @@ class RowEncoder:
                 check_no_mask(row)
                 self._note(UNUSED_IDS_WARNING)
             # Only "true" and "false" say whether an answer is desirable. A number may be a class label.
-            is_rated = str(source.peek("label")).strip().lower() in ("true", "false")
-            if is_rated:
+            if str(source.peek("label")).strip().lower() in ("true", "false"):
                 if not source.label():
                     raise RowError("undesirable", "its label is false")
             elif str(source.peek("label")) in ("0", "0.0") and not _is_text(source):
@@ -158,8 +157,7 @@ class RowEncoder:
                 )
             if _is_text(source):
                 text = str(source.content("text"))
-                if not is_rated:
-                    self._check_label_is_in(text, source.peek("label"))
+                self._check_label_is_in(text, source.peek("label"))
                 return [_example(self._encode_plain("", text))]
             prompt, answer = self._split_row(source, "completion", "chosen", is_whole=source.is_conversation)
             if isinstance(prompt, str) and isinstance(answer, str):
@@ -320,7 +318,10 @@ class RowEncoder:
             return self._encode_plain(prompt, answer)
         *earlier, last = self._encode_turns(source, *_join_messages(prompt, answer), is_good=is_good)
         if earlier:
-            self._note("the template rewrites earlier turns of an answer, and these are not scored")
+            raise RowError(
+                "rewritten_turns",
+                "the template rewrites earlier turns of the answer, which would not be scored",
+            )
         return last
 
     def _encode_turns(

@@ -144,7 +144,7 @@ class BenchmarkOptions:
     ] = 0
     truncate: Annotated[
         bool,
-        typer.Option("--truncate", help="Truncate prompts and continue, even if most exceed the context."),
+        typer.Option("--truncate", help="Truncate prompts and continue, however many exceed the context."),
     ] = False
     include: Annotated[
         list[str] | None, _option("--include", "Add the lm-evaluation-harness tasks in this folder.", "DIR")

@@ -138,7 +138,7 @@ class ServerComparison:
             raise InputChangedError(
                 f"{problem}, so an unfinished job would mix the answers of two models",
                 where=config.base_url,
-                fix="serve the earlier model again, or replace --keep-old-inputs with --use-new-inputs",
+                fix="replace --keep-old-inputs with --use-new-inputs, or serve the earlier model again",
             )
         if not self._options.is_plan:
             replace_served_model(job_url, current)

@@ -111,7 +111,7 @@ class BenchmarksConfig:
     context: int = 0
     """The context length of all models in tokens. 0: the length that each model was trained with."""
     truncate: bool = False
-    """Accept a context that is too short for most prompts of a benchmark; they are left-truncated."""
+    """Accept a context that is too short for your rows or a benchmark; their prompts are left-truncated."""
     include: tuple[str, ...] = ()
     """Folders with further task files of lm-evaluation-harness."""
     shards: int = 0

@@ -119,6 +119,8 @@ def _describe_eval_data(training: Job, recipe: Recipe, judge: str) -> list[dict[
     if not urls:
         return []
     conversations = {key: examples_job.config[key] for key in ("as_chat", "columns", "reader")}
+    if fallback_columns := examples_job.config.get("fallback_columns"):
+        conversations["fallback_columns"] = fallback_columns
     writing: dict[str, Any] = {"trained_prompt": "own_rows"}
     if names_function(judge):
         conversations["judge"] = "reward"

@@ -109,12 +109,26 @@ def test_reasoning_gym_rewards_match_the_library_score_answer(dataset, play):
 
 def test_reasoning_gym_verifier_that_raises_or_times_out_gives_zero_reward(play, caplog):
     pytest.importorskip("reasoning_gym")
+    caplog.set_level("INFO")
     [episode] = play(SUMS | {"dataset": "prime_factorization", "system_prompt": ""}, "abc")
     assert (episode.reward, "ValueError" in caplog.text) == (0, True)
     member = SUMS | {"dataset": "spiral_matrix", "system_prompt": "", "allow_code": True}
     [episode] = play(member, "__import__('signal').raise_signal(14)")  # as the alarm does
     assert (episode.reward, "no score within" in caplog.text) == (0, True)
     assert not play(member, "1")[0].has_failed
+
+
+def test_reasoning_gym_verifier_that_also_fails_for_the_right_answer_fails_the_episode(play, monkeypatch):
+    pytest.importorskip("reasoning_gym")
+    ask = DatasetProcess.ask
+    broken = {"score": 0.0, "error": "KeyError"}
+    monkeypatch.setattr(
+        DatasetProcess,
+        "ask",
+        lambda process, request: broken if "answer" in request else ask(process, request),
+    )
+    with pytest.raises(TrainingError, match="even for the right answer"):
+        play(SUMS, "<answer>1</answer>")
 
 
 def test_reasoning_gym_tasks_do_not_depend_on_process_or_request_order():

@@ -24,6 +24,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.tokens.chat.named_columns import SHADOWED_COUNTER
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -42,7 +43,10 @@ _COLUMN_OPTIONS = {
 }
 _FIXES = {
     "unused_label": "to learn the labels: --prompt-column text --completion-column label; to learn the "
-    "texts: --set 'jobs.JOB.config.only_columns=[text]'",
+    "texts: --set 'jobs.JOB.config.only_columns=[text]', or only those whose label is true: "
+    "--set jobs.JOB.config.columns.label=label",
+    "rewritten_turns": "score the whole answer as the template writes it, as TRL does: "
+    "--set jobs.JOB.config.loss_on=completion",
     "text_and_ids": "list the text columns or the token columns to learn from, as in "
     "--set 'jobs.JOB.config.only_columns=[input_ids,labels]'",
     "unknown_token": "tokenize the rows with this model's tokenizer, or pass them as text",
@@ -133,6 +137,8 @@ def encode_rows(
             break
         try:
             with named_columns.reading(raw_row, location) as row:
+                if named_columns.has_shadowed_fallback(raw_row):
+                    task.counters.add(SHADOWED_COUNTER)
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 examples = encode(_without_learned_label(config, row))
                 question = find_question(config, row, location, is_given=is_given)
@@ -168,15 +174,17 @@ def _truncate(
 
 
 def _without_learned_label(config: PrepareConfig, row: Row) -> Row:
-    """Hide the ``label`` column if it is used as the answer, or if the user has named the text to learn.
+    """Hide the ``label`` column if it is used as the answer, or if the user has said what to learn.
 
-    Otherwise it would be read as a rating of the row, and the rows of the class "false" would be dropped.
+    Otherwise an answer "false" would be read as a rating that drops the row, and a label next to a ``text``
+    as a class that the model never sees.
     """
-    if config.kind != "conversations" or "label" in config.columns:
+    if config.kind != "conversations":
         return row
-    is_answer = config.columns.get("completion", "").lower() == "label"
-    is_class = "text" in config.columns and str(row.get("label")).strip().lower() != "false"
-    return {**row, "label": None} if is_answer or is_class else row
+    is_answer = config.columns.get("completion", "").lower() == "label" and "label" not in config.columns
+    is_chosen = "text" in config.columns or "label" in config.columns
+    is_undesirable = str(row.get("label")).strip().lower() == "false"
+    return {**row, "label": None} if is_answer or (is_chosen and not is_undesirable) else row
 
 
 def report_notes(task: Task, title: str, notes: Counter[str]) -> None:

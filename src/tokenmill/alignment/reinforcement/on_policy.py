@@ -39,6 +39,7 @@ from tokenmill.alignment.reinforcement.diagnosis import (
     diagnose,
     record_episodes,
 )
+from tokenmill.alignment.reinforcement.episodes import list_episodes
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
     advantages_of,
@@ -74,6 +75,8 @@ __all__ = ["run"]
 MAX_FLAT_STEPS = 20
 """Some rewards must differ within this many steps from the start of training."""
 _NUM_SHOWN = 8
+_MIN_COUNTED_PROMPTS = 100
+"""``max_unscored_share`` refers to at least this many prompts, so that a few early ones end no job."""
 _MAX_MISMATCHED_STEPS = 3
 """Further steps in a row whose stale answers may exceed ``rollouts.max_mismatch``."""
 _MISMATCH_FACTOR = 5
@@ -374,6 +377,7 @@ class OnPolicy:
             rewards.append(round_rewards_pk[is_known])
             term_means.append(round_means)
             counts.update(self._rewards.counts, unscored_prompts=int((~is_known).sum()))
+            self._check_unscored(sampled, is_known, number, step)
             rewards_pk = torch.cat(rewards)
             # A prompt is useful if its answers do not all have the same reward.
             useful = (rewards_pk != rewards_pk[:, :1]).any(dim=1).nonzero()[:, 0].tolist()
@@ -404,6 +408,28 @@ class OnPolicy:
         metrics["missing_prompts"] = max(0, num_wanted - len(useful))
         kept = (useful or list(range(len(examples))))[:num_wanted]
         return [examples[index] for index in kept], rewards_pk[kept], metrics
+
+    def _check_unscored(self, sampled: Sequence[Example], is_known: Tensor, number: int, step: int) -> None:
+        """Count the prompts of the batch ``number`` that have no reward. Too many raise TrainingError."""
+        num_unscored = sum(
+            not known and not any(episode.has_failed for episode in list_episodes([example]))
+            for example, known in zip(sampled, is_known.tolist(), strict=True)
+        )
+        num_unscored -= self._rewards.counts[JUDGE_REFUSED]  # each refusal explains at most one prompt
+        if num_unscored <= 0:
+            return
+        total = self.state["num_unscored"] = self.state.get("num_unscored", 0) + num_unscored
+        num_prompts = number * len(sampled)
+        share = self._config.max_unscored_share
+        if total > share * max(num_prompts, _MIN_COUNTED_PROMPTS):
+            raise TrainingError(
+                "too many prompts are left out of the training, since one of their answers has no reward",
+                where=f"step {step}",
+                expected=f"at most max_unscored_share = {share:g} of the prompts",
+                got=f"{total:,} of {num_prompts:,}",
+                fix="look for rows without an answer, reward functions that all return None, and warnings in "
+                "the job's log; or train on the other prompts: --set jobs.JOB.config.max_unscored_share=1",
+            )
 
     def _has_learned_nothing(self, step: int) -> bool:
         """Return whether the first steps have passed without any difference between rewards."""

@@ -160,6 +160,11 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Interval in steps at which some sample answers are recorded with their rewards."""
     check_rewards: bool = execution(added(True))
     """End training with an error if all rewards of the first steps are equal."""
+    max_unscored_share: float = execution(added(0.1))
+    """Share of all prompts so far, or of the first 100, that may be left out for lack of a reward.
+
+    Failed episodes and a judge's refusals do not count, since they have their own limits.
+    """
     rollouts: RolloutOptions = field(default_factory=RolloutOptions)
     """Options for sampling in a separate array job."""
 
@@ -169,7 +174,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
         check_range(self, "samples_every_steps", "max_sampling_rounds", above=0, finite=True)
         check_range(self, "max_kl", "clip", "clip_high", "value_clip", above=0, finite=True)
         check_range(self, "beta", "value_learning_rate", at_least=0, finite=True)
-        check_range(self, "gamma", "gae_lambda", at_least=0, at_most=1)
+        check_range(self, "gamma", "gae_lambda", "max_unscored_share", at_least=0, at_most=1)
         if self.lora and self.lora.dropout:
             raise ConfigError(
                 "with dropout, the policy that is trained would differ from the one that sampled the answers",

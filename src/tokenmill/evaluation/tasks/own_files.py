@@ -220,10 +220,7 @@ def check_task_files(
     manager = TaskManager(
         config.suite, config.formats, config.asks, definitions, shots, options, has_model=has_model
     )
-    custom_names = [name for name in files.formats.values() if name not in (PREPARED, *BENCHMARKS)]
-    for name in filter(manager.lacks_shots, custom_names):
-        fix = f"put {name}.train.jsonl next to its definition, or evaluate zero-shot: {option('shots', 0)}"
-        raise ConfigError("a task has no rows for its few-shot examples", where=name, fix=fix)
+    _refuse_missing_shots(files, manager, option)
     # Read each of the user's files, and note which kinds of tasks and which judges occur.
     kinds = TaskKinds(has_texts=bool(files.texts))
     builtin_names = [name for name in files.items if name in BENCHMARKS]
@@ -263,15 +260,17 @@ def check_task_files(
     if kinds.has_calls:
         _check_names_of_calls(task_urls)
     kinds.takes_judge = kinds.has_conversations or REWARD in judges
-    # A judge that is meant for other rows is dropped here, so that only the reading options are checked.
-    if shares_judge and config.conversations and not kinds.takes_judge:
-        reading_options = replace(config.conversations, judge=REPLY)
-        config = replace(
-            config, conversations=None if reading_options == ConversationsConfig() else reading_options
-        )
+    if shares_judge and not kinds.takes_judge:  # the judge is meant for other rows
+        config = _without_judge(config)
     _check_judges(judges, kinds, config, option)
     _log_warnings(manager, files, config)
     return kinds
+
+
+def _without_judge(config: EvaluateConfig) -> EvaluateConfig:
+    """Return the config with only those options of conversations that concern their reading."""
+    options = replace(config.conversations or ConversationsConfig(), judge=REPLY)
+    return replace(config, conversations=None if options == ConversationsConfig() else options)
 
 
 def _log_warnings(manager: TaskManager, files: TaskFiles, config: EvaluateConfig) -> None:
@@ -306,6 +305,14 @@ def _refuse_absent_columns(pieces: Sequence[Piece], options: ConversationsConfig
                 where=", ".join(piece.url for piece in pieces),
                 fix=f"correct or remove --{standard_name}-column",
             )
+
+
+def _refuse_missing_shots(files: TaskFiles, manager: TaskManager, option: Callable[..., str]) -> None:
+    """Raise ``ConfigError`` if a defined task should get few-shot examples, but has no rows for them."""
+    custom_names = [name for name in files.formats.values() if name not in (PREPARED, *BENCHMARKS)]
+    for name in filter(manager.lacks_shots, custom_names):
+        fix = f"put {name}.train.jsonl next to its definition, or evaluate zero-shot: {option('shots', 0)}"
+        raise ConfigError("a task has no rows for its few-shot examples", where=name, fix=fix)
 
 
 def _refuse_unused_shots(pieces: Sequence[Piece], config: EvaluateConfig, option: Callable[..., str]) -> None:

@@ -28,6 +28,7 @@ __all__: list[str] = []
 
 FINGERPRINT = "fingerprint"
 _CREATED = "created"
+_MIXED = "that of two models"
 _OLLAMA_OWNER = "library"
 _RECORD_NAME = "served_model.json"
 
@@ -70,7 +71,7 @@ def read_served_model(job_url: str) -> ServedModel | None:
 
 
 def replace_served_model(job_url: str, model: ServedModel) -> None:
-    """Let a job continue with ``model``, which the user has declared to be the job's model."""
+    """Replace the record of the model that a job has queried."""
     storage.write_atomic(storage.join(job_url, _RECORD_NAME), storage.dump_json(model.facts))
 
 
@@ -87,7 +88,14 @@ def watch_served_model(endpoint: Endpoint, task: Task) -> Iterator[None]:
     if card is not None:  # otherwise the requests wait for the server, or report the error
         _check_served_model(card, endpoint, task)
     yield
-    _check_served_model(endpoint.fetch_model_card() or {}, endpoint, task)
+    card = endpoint.fetch_model_card() or {}
+    try:
+        _check_served_model(card, endpoint, task)
+    except InputChangedError:
+        # The shard has stored answers of both models, so the job must not continue with either of them.
+        mixed = dict.fromkeys(ServedModel.from_card(card).facts, _MIXED)
+        replace_served_model(task.job_url, ServedModel(mixed))
+        raise
 
 
 def _check_served_model(card: Mapping[str, Any], endpoint: Endpoint, task: Task) -> None:

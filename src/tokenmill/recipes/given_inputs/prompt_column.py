@@ -1,7 +1,7 @@
 """Choose the column that a job reads when its file has no column ``text``.
 
 Readers of documents expect the column ``text``, but files of prompts and of conversations name their columns
-differently. ``recipes.stages`` runs these passes, which read the first row of local files.
+differently. ``recipes.stages`` runs these passes, which may read the first row of local files.
 ``tokenmill generate`` uses the same functions.
 """
 
@@ -10,6 +10,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from tokenmill.errors import TokenmillError
@@ -17,6 +18,9 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reading import find_original
 
 __all__: list[str] = []
 
@@ -67,25 +71,43 @@ def use_prompt_column(draft: RecipeDraft) -> RecipeDraft:
 def prefer_named_question(draft: RecipeDraft) -> RecipeDraft:
     """Let ``--prompt-column question`` win over a column ``prompt`` in the jobs that prepare prompts.
 
-    Recipes such as ``grpo`` name the same column as a mere fallback, so the typed name has to be marked. A
-    job whose local rows have no column ``prompt`` needs no mark, and so keeps its identity.
+    Recipes such as ``grpo`` name the same column as a mere fallback, so the typed name has to be marked.
     """
     for name, job in draft.jobs.items():
         options = read_mapping(job, "config")
-        is_question = read_mapping(options, "columns").get("prompt") == "question"
-        if not is_question or options.get("kind") != "prompts" or not draft.is_built_in_for(name, "examples"):
+        if not _reads_questions(options) or not draft.is_built_in_for(name, "examples"):
             continue
-        if not any(keys == ("config", "columns", "prompt") for keys, _ in find_job_overrides(draft, name)):
-            continue
-        reader = read_mapping(options, "reader")
-        paths = paths_of(draft.inputs.get(str(draft.inputs_of(name).get("rows"))))
-        first_rows = [
-            _read_first_row(path, _PROMPT_COLUMNS, reader.get("sheet", ""), reader.get("encoding", ""))
-            for path in paths
-        ]
-        if not first_rows or any(not row or _match_column(row, ("prompt",)) for row in first_rows):
+        if any(keys == ("config", "columns", "prompt") for keys, _ in find_job_overrides(draft, name)):
             draft = draft.with_job(name, {**job, "config": {"fallback_columns": [], **options}})
     return draft
+
+
+def keep_prepared_questions(recipe: Recipe, run_url: str) -> Recipe:
+    """Remove the mark of ``prefer_named_question`` from the jobs that a run has completed without it.
+
+    Such a job and the training after it then keep their identity. The mark stays if the job has read a
+    column ``prompt`` in place of a row's question.
+    """
+    for job in recipe.in_order():
+        is_marked = job.config.get("fallback_columns") in ([], ())
+        if not (is_marked and job.kind.is_built_in_for("examples") and _reads_questions(job.config)):
+            continue
+        from tokenmill.tokens.chat.named_columns import SHADOWED_COUNTER  # deferred: few recipes get here
+
+        options = {key: value for key, value in job.config.items() if key != "fallback_columns"}
+        jobs = tuple(
+            replace(job, config=options) if other.name == job.name else other for other in recipe.jobs
+        )
+        unmarked = replace(recipe, jobs=jobs)
+        for url in filter(None, (run_url, find_original(run_url))):
+            manifest = lay_out(unmarked, url)[job.name].folder.manifest()
+            if manifest and not manifest.get("counters", {}).get(SHADOWED_COUNTER):
+                recipe = unmarked
+    return recipe
+
+
+def _reads_questions(options: Mapping[str, Any]) -> bool:
+    return options.get("kind") == "prompts" and read_mapping(options, "columns").get("prompt") == "question"
 
 
 def _list_candidates(draft: RecipeDraft, job: str, options: Mapping[str, Any]) -> tuple[str, ...]:

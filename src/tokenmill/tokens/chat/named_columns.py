@@ -31,6 +31,8 @@ from tokenmill.tokens.chat.row_formats import (
 
 __all__: list[str] = []
 
+SHADOWED_COUNTER = "rows_with_shadowed_column"
+"""The counter of the rows for which ``NamedColumns.has_shadowed_fallback`` is true."""
 _CONVERSATION_COLUMNS = ("messages", "completion", "chosen", "rejected")
 """The columns that may hold a whole conversation, and so a prompt."""
 
@@ -66,6 +68,14 @@ class NamedColumns:
             _hide_rivals(result, named)
             _edit_conversations(result, named)
         return result
+
+    def has_shadowed_fallback(self, row: Row) -> bool:
+        """Return whether a fallback yields to a standard column that has another value in this row."""
+        return any(
+            row.get(standard) is not None and read_column(row, name) not in (None, row[standard])
+            for standard, name in self._columns.items()
+            if standard in self._fallbacks
+        )
 
     @contextlib.contextmanager
     def reading(self, row: Row, place: str) -> Iterator[Row]:

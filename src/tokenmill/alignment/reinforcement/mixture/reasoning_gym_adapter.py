@@ -33,7 +33,7 @@ from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import (
 )
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
 from tokenmill.config.values import check_range, plain, unknown
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_TASKS
 
@@ -153,6 +153,10 @@ class ReasoningGymAdapter(LibraryAdapter):
             answer = extract_answer(reply) if self.system_prompt else reply.strip()
             result = await ask(number=row[NUMBER_COLUMN], answer=answer)
             if "error" in result:
+                # Verifiers raise for malformed answers, which are wrong. One that also fails for the right
+                # answer says nothing about this one.
+                if entry["answer"] is not None:
+                    self._check_verifier(await ask(number=row[NUMBER_COLUMN], answer=entry["answer"]))
                 errors.append(f"{result['error']} for {answer!r:.80}")
             return float(result["score"])
 
@@ -166,11 +170,17 @@ class ReasoningGymAdapter(LibraryAdapter):
         finally:
             thread.shutdown(wait=False, cancel_futures=True)
         if errors:
-            _log.warning(
-                "the verifier of %s has failed for %d answers, which get the reward 0; the first error: %s",
-                self.label,
-                len(errors),
-                errors[0],
+            _log.info(
+                "%s: %d answers are malformed and earn 0, such as %s", self.label, len(errors), errors[0]
+            )
+
+    def _check_verifier(self, result: Mapping[str, Any]) -> None:
+        """Raise TrainingError, which fails the episode, if the right answer's ``result`` is an error."""
+        if "error" in result:
+            raise TrainingError(
+                f"the verifier of {self.label} fails even for the right answer",
+                got=result["error"],
+                fix="change the data set's options, or choose another data set",
             )
 
     def for_smoke_test(self, request: EstimateRequest) -> Self:
