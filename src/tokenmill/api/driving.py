@@ -83,6 +83,7 @@ from tokenmill.backends.controllers import check_kind, hand_over, leave_gate, no
 from tokenmill.backends.stopping import interruptible
 from tokenmill.backends.torchrun import TorchrunExecutor
 from tokenmill.base import environment
+from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError, JobError, StorageError
 from tokenmill.executors import task_process
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -237,7 +238,7 @@ def load_run(
     )
     command = describe_command(recipe, [*full_overrides, *size_overrides])
     if not manner.keep_old_inputs:
-        refuse_outdated_checkpoints(command.overrides, run_dir)
+        refuse_outdated_checkpoints(parse_overrides(command.overrides), run_dir)
     loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
     loaded = releasing(loaded) if manner.release else loaded
     for line in describe_conflicts(recipe, full_overrides):
