@@ -18,6 +18,7 @@ WARMUP_STEPS = "jobs.sft.config.num_warmup_steps=3"
         ([STEPS, EPOCHS], [], "--steps 0"),
         ([EPOCHS], [STEPS], "--steps N"),
         ([WARMUP_STEPS, WARMUP_SHARE], [], "--warmup-steps N"),
+        (["jobs.sft.config.batch_tokens=64", "jobs.sft.config.batch_size=8"], [], "batch_tokens=0"),
     ],
 )
 def test_override_without_effect_is_refused(overrides, saved, fix):

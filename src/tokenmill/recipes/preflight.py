@@ -18,7 +18,7 @@ from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.inference.trained_prompt import read_defaults
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
-from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -91,13 +91,20 @@ def facts_of(
 def tokens_needed(
     manager: TaskManager, items: Iterable[Piece], tokenizer: Tokenizer, limit: int = 0
 ) -> dict[str, int]:
-    """Return the median length in tokens of each benchmark's first items, by the benchmark's name.
+    """Return the context length in tokens that each task needs, by the task's name.
 
-    A shorter context would truncate most prompts.
+    For a benchmark, whose long prompts usually lose few-shot examples, this is the median of its first items.
+    The user's own rows would lose a part of the question, so all but 1 % of them have to fit.
     """
     needed: dict[str, int] = {}
     for piece in items:
         if manager.format_of(piece) in CORE_TASKS:  # left truncation is part of their definition
+            continue
+        if manager.holds_conversations(piece) or manager.holds_choice_rows(piece):
+            rows = sorted(manager.read(piece, limit), key=lambda item: len(item.query), reverse=True)
+            if rows:  # tokenizing every row would delay the start
+                longest = rows[int(Tolerance().broken_share * len(rows))]
+                needed[manager.task_of(piece)] = _count_tokens(longest, tokenizer)
             continue
         first_items = list(itertools.islice(manager.read(piece), min(limit or _NUM_MEASURED, _NUM_MEASURED)))
         if lengths := sorted(_count_tokens(item, tokenizer) for item in first_items):

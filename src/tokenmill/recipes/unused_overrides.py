@@ -1,8 +1,8 @@
 """Refuse the overrides of a command that would have no effect.
 
-These are options of ``benchmarks`` when nothing is scored, and epochs or a warm-up share when a number of
-steps takes precedence. Steps that are typed later replace such an override, as any later flag replaces an
-earlier one, so ``--epochs 3 --steps 10`` only gets a note.
+These are options of ``benchmarks`` when nothing is scored, a batch size when batches are packed, and epochs
+or a warm-up share when a number of steps takes precedence. Steps that are typed later replace such an
+override, so ``--epochs 3 --steps 10`` only gets a note.
 """
 
 import math
@@ -36,6 +36,7 @@ def check_unused_values(values: yaml_values.Values, overrides: Sequence[Override
     written = dict(flatten(values.mapping, ()))
     notes = []
     for index, override in enumerate(overrides):
+        _refuse_unused_batch_size(written, override, overrides[index + 1 :])
         steps_path = find_prevailing_steps(written, override)
         if steps_path is None:
             continue
@@ -45,6 +46,22 @@ def check_unused_values(values: yaml_values.Values, overrides: Sequence[Override
             raise ConfigError(f"{override.key} would have no effect, since {steps}", fix=fix)
         notes.append(f"{override.key} is replaced by a later option: {steps}")
     return notes
+
+
+def _refuse_unused_batch_size(
+    written: Mapping[yaml_values.Path, Any], override: Override, later: Sequence[Override]
+) -> None:
+    *config, name = override.path
+    if name != "batch_size" or written.get(override.path) == "auto":
+        return
+    for path in ((*config, "batch_tokens"), (*config, "batch_sequences")):
+        value = written.get(path)
+        if isinstance(value, int) and value and not is_set_by(later, path):
+            key = ".".join(path)
+            raise ConfigError(
+                f"{override.key} would have no effect, since {key} is {value}",
+                fix=f"remove it; or, in a new run, count examples by adding --set {key}=0",
+            )
 
 
 def _refuse_unused_benchmark_options(benchmarks: object, overrides: Sequence[Override]) -> None:

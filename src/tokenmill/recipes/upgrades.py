@@ -19,6 +19,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
+from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
 from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
 from tokenmill.recipes.robots import FOUND_INPUT
@@ -107,7 +108,7 @@ def _load_with_choices(
         recipe = pinned.restore(load_edition(url, [*pinned.overrides, *more], choices.edition))
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
-        return begun.keep_cached_models(recipe, run_url)
+        return keep_prepared_questions(begun.keep_cached_models(recipe, run_url), run_url)
 
     try:
         recipe = load()

@@ -197,11 +197,22 @@ def _exact(text: str, answers: Sequence[str]) -> GradedAnswer:
     return _exact_match(text.strip(), [answer.strip() for answer in answers])
 
 
+_WHOLE_NUMBER = re.compile(r"(?P<digits>-?\d+)(?P<fraction>(\.0)?)")
+
+
 def _reply(text: str, answers: Sequence[str]) -> GradedAnswer:
     """Judge a chat reply by exact match, and add ``word_f1`` for partial credit.
 
-    ``word_f1`` is the word-level F1 score of the judge ``text``.
+    ``word_f1`` is the word-level F1 score of the judge ``text``. A whole number may be written as 1 or 1.0,
+    since pandas turns a column of integers with a gap into floats.
+
+    >>> _reply("1", ["1.0"]).scores["exact_match"]
+    1.0
     """
+    number = _WHOLE_NUMBER.fullmatch(text.strip())
+    expected = _WHOLE_NUMBER.fullmatch(answers[0].strip()) if len(answers) == 1 else None
+    if number and expected:
+        text = number["digits"] + expected["fraction"]
     exact = _exact(text, answers)
     return replace(exact, scores={**exact.scores, "word_f1": _text(text, answers).scores["f1"]})
 
