@@ -164,8 +164,9 @@ def refuse_changed_data(folder: JobFolder) -> None:
             expected="the shards that its checkpoints were trained on",
             fix="to continue, although some samples repeat and others are skipped: tokenmill remove "
             f"{run} --continue-training; for a model that has never read the documents: tokenmill resume "
-            f"{run} --set jobs.{folder.job.name}.{section}.seed=OTHER. If several stages are in separate "
-            "runs, do that for the first, and then repeat the `tokenmill run` command of each later one",
+            f"{run} --set jobs.{folder.job.name}.{section}.seed=OTHER --use-new-inputs. If several stages "
+            "are in separate runs, do that for the first, and then repeat the `tokenmill run` command of "
+            "each later one",
         )
 
 
