@@ -223,6 +223,16 @@ def test_repeat_refuses_a_same_size_input_edit_or_names_it_as_cause_of_different
     assert f"the original read it: {path.absolute()} was written again." in printed
 
 
+def test_repeat_refuses_a_large_input_with_a_new_time_until_the_user_calls_it_a_copy(monkeypatch):
+    monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 1)
+    mill("run mine.yaml --run-dir run")
+    mill("repeat run --dry-run")
+    os.utime("in.txt", (1, 1))
+    assert "was copied or written again" in mill("repeat run", 1).output
+    mill("repeat run --keep-old-inputs")
+    assert read_result("run-repeat") == "in++"
+
+
 def test_repeat_states_whether_the_weights_are_bitwise_the_same(package):
     (package / "entry.py").write_text(ENTRY.replace("a.txt", "a.safetensors"))
     mill("run mine.yaml --run-dir run")

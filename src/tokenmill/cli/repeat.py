@@ -131,6 +131,7 @@ def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
             options.reuse,
             manner.write_outside or (),
             uses_new_inputs=manner.use_new_inputs,
+            keeps_old_inputs=manner.keep_old_inputs,
         )
     if not manner.dry_run:
         save_options(new_url, options)

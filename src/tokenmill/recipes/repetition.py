@@ -10,27 +10,30 @@ import os
 import shlex
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from operator import attrgetter
+from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.inputs.finder import HOME, InputFinder, check_files
 from tokenmill.inputs.model_digests import is_note
+from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import list_input
 from tokenmill.recipes.building import recipe_of_run
 from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.hardware import read_run_hardware
-from tokenmill.run_folder.jobs.job import Recipe, Result
+from tokenmill.run_folder.jobs.job import Piece, Recipe, Result
 from tokenmill.run_folder.jobs.plan import Plan, load_header
 from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, ports_of, role_of_entry
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.listings import is_large
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX
 from tokenmill.run_folder.record.stored import read_record
-from tokenmill.storage.versions import checksum_of
+from tokenmill.storage.versions import checksum_of, is_same_version
 
 __all__: list[str] = []
 
@@ -46,6 +49,7 @@ def load_repetition(
     write_outside: Collection[str] = (),
     *,
     uses_new_inputs: bool = False,
+    keeps_old_inputs: bool = False,
 ) -> Recipe:
     """Return the recipe that repeats a run. The modules of the run's entries must be importable.
 
@@ -55,6 +59,7 @@ def load_repetition(
         reuse: the jobs whose stored results are used instead of computing them again.
         write_outside: the jobs that are repeated although they write outside the run.
         uses_new_inputs: whether an input may differ from the one that the run has read.
+        keeps_old_inputs: whether a file with the recorded size and no checksum counts as a copy.
 
     Raises:
         ConfigError: an override names no input, a job is unknown, or no job is left to compute.
@@ -90,7 +95,7 @@ def load_repetition(
         _, config_type = yaml_values.load_entry(job.entry)
         check_files(yaml_values.build(config_type, job.config, place), place)
     if not uses_new_inputs:
-        _refuse_changed_inputs(recipe, folders)
+        _refuse_changed_inputs(recipe, folders, trusts_copies=keeps_old_inputs)
     sweep = recorded_sweep(run)
     if sweep:
         sweep = replace(
@@ -292,11 +297,10 @@ def _with_stored_results(recipe: Recipe, reused: Mapping[str, JobFolder]) -> Rec
     return replace(recipe, inputs=inputs, results=results, jobs=tuple(jobs))
 
 
-def _refuse_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder]) -> None:
+def _refuse_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder], *, trusts_copies: bool) -> None:
     """Raise InputChangedError if a local input differs from the one that the run's plans have recorded.
 
-    Sizes and recorded checksums are compared. Names and modification times are not, since they change when
-    files are copied.
+    A file without a checksum that has a new modification time is refused too, unless ``trusts_copies``.
     """
     readers = {name: (job.name, key) for job in recipe.jobs for key, name in job.inputs.items()}
     for name, urls in recipe.inputs.items():
@@ -312,21 +316,48 @@ def _refuse_changed_inputs(recipe: Recipe, folders: Mapping[str, JobFolder]) -> 
             names = {piece.name for piece in planned} & {file.name for file in files}
             planned = tuple(piece for piece in planned if piece.name in names and not is_note(piece.url))
             files = [file for file in files if file.name in names and not is_note(file.url)]
-        recorded_sizes = sorted(piece.num_bytes for piece in planned)
-        current_sizes = sorted(file.num_bytes for file in files)
-        checksums = sorted(checksum_of(piece.version) for piece in planned)
-        is_same = recorded_sizes == current_sizes
-        if is_same and all(checksums) and key not in NAMED_INPUTS:
-            is_same = checksums == sorted(storage.sha256_of(file.url) for file in files)
-        if not is_same:
+        state = _compare_files(planned, files)
+        if state == "changed":
             raise InputChangedError(
                 f"inputs.{name} has changed since the run read it",
                 where=f"{', '.join(urls):.200}",
-                expected=f"the run's {len(planned):,} files with {sum(recorded_sizes):,} bytes",
-                got=f"{len(files):,} files with {sum(current_sizes):,} bytes, and other content",
+                expected=f"the run's {_describe_files(planned)}",
+                got=f"{_describe_files(files)}, and other content",
                 fix=f"--set inputs.{name}=EARLIER_FILES; to repeat the jobs on the current files, add "
                 "--use-new-inputs",
             )
+        if state == "unknown" and not trusts_copies:
+            raise InputChangedError(
+                f"inputs.{name} was copied or written again since the run read it, and has no checksum",
+                where=f"{', '.join(urls):.200}",
+                fix="if its content is the same, add --keep-old-inputs; otherwise add --use-new-inputs",
+            )
+
+
+def _describe_files(files: Sequence[Piece] | Sequence[InputFile]) -> str:
+    return f"{len(files):,} files with {sum(file.num_bytes for file in files):,} bytes"
+
+
+def _compare_files(
+    planned: Sequence[Piece], files: Sequence[InputFile]
+) -> Literal["same", "changed", "unknown"]:
+    """Compare an input's files with the planned ones. Names need not agree, since files may have moved."""
+    sizes = sorted(piece.num_bytes for piece in planned)
+    if sizes != sorted(file.num_bytes for file in files):
+        return "changed"
+    checksums = sorted(checksum_of(piece.version) for piece in planned)
+    if all(checksums) and not is_large(sum(sizes)):
+        return "same" if checksums == sorted(storage.sha256_of(file.url) for file in files) else "changed"
+    order = attrgetter("num_bytes", "name")
+    pairs = zip(sorted(planned, key=order), sorted(files, key=order), strict=True)
+    rewritten = {
+        file.url: checksum_of(piece.version)
+        for piece, file in pairs
+        if not is_same_version(piece.version, file.version)
+    }
+    if any(checksum and checksum != storage.sha256_of(url) for url, checksum in rewritten.items()):
+        return "changed"
+    return "same" if all(rewritten.values()) else "unknown"
 
 
 def _select_secrets(files: Mapping[str, str]) -> dict[str, str]:
