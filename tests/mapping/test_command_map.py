@@ -97,6 +97,19 @@ def test_map_command_runs_only_the_items_whose_folder_has_other_content():
     assert Path("calls").read_text().split() == list("aba")
 
 
+def test_map_command_is_refused_if_a_folder_changes_that_all_items_read():
+    words = ("grep -rh {} corpus; touch {}; mv {} out", "a", "b")
+    Path("out").mkdir()
+    Path("corpus").mkdir()
+    Path("corpus/first").write_text("a1\nb1\n")
+    run_map(*words)
+    Path("out/notes").write_text("an output folder may change")
+    assert run_map(*words).stdout == "a1\nb1\n"
+    Path("corpus/first").write_text("a2\nb2\n")
+    assert "the folder 'corpus' has changed" in run_map(*words, code=1).stderr
+    assert run_map("--use-new-inputs", *words).stdout == "a2\nb2\n"
+
+
 @pytest.mark.slow
 def test_map_command_is_refused_if_a_folder_that_it_writes_to_changes_afterwards():
     Path("a").mkdir()

@@ -7,7 +7,7 @@
     a file that the item has changed, or that all items read       refused
     the surroundings of the function (``mapping.surroundings``)    refused
 
-A folder that an item names counts as one file.
+A folder that an item or its command names counts as one file.
 
 ``--keep-old-inputs`` keeps all results, and ``--use-new-inputs`` runs the items again in place of a refusal.
 An item that runs again gets a new key, which is the hash of its last key. Its earlier result then belongs to
@@ -241,7 +241,8 @@ class _Results:
             if state == "same":
                 continue
             if version.folder:
-                self._note_folder(changes, index, version, state, is_shared=num_users[path] > 1)
+                is_shared = version.is_shared or num_users[path] > 1
+                self._note_folder(changes, index, version, state, is_shared=is_shared)
             elif version.use == "created":
                 if state == "deleted":
                     changes.deleted_outputs[index] = f"the output {path!r} was deleted"

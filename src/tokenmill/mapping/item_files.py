@@ -15,7 +15,13 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
-from tokenmill.storage.fingerprints import MAX_HASHED_BYTES, Fingerprint, LocalFiles, list_folder
+from tokenmill.storage.fingerprints import (
+    MAX_HASHED_BYTES,
+    Fingerprint,
+    LocalFiles,
+    has_few_files,
+    list_folder,
+)
 
 __all__: list[str] = []
 
@@ -119,6 +125,7 @@ class FolderVersions:
         self._own_folders = [f"{os.path.realpath(path)}/" for path in (".", run_url)]
         self._before: dict[str, LocalFiles] = {}
         self._versions: dict[str, FileVersion] = {}
+        self.is_shared_input = functools.cache(_may_be_shared_input)
 
     def watch(self, paths: Iterable[str]) -> list[str]:
         """List the folders of an item before it runs, and return those that get a version.
@@ -146,6 +153,17 @@ class FolderVersions:
         return self._versions[path]
 
 
+def _may_be_shared_input(path: str) -> bool:
+    """Return whether a path that a command names for all items is a folder that every task can list.
+
+    A folder with the sticky bit, such as /tmp, is everybody's scratch space and no input.
+    """
+    status = _read_status(path)
+    if status is None or not stat.S_ISDIR(status.st_mode) or status.st_mode & stat.S_ISVTX:
+        return False
+    return has_few_files(path)
+
+
 class FileWatch:
     """Observes the files and folders of one item. Create it before the item runs."""
 
@@ -157,15 +175,19 @@ class FileWatch:
         self._before = {path: _to_stamp(status) for path, status in statuses.items()}
         self._before |= {path: _read_stamp(path) for path in self._shared}
         self._folders = folders
-        self._folder_paths = folders.watch(
-            path for path, status in statuses.items() if status and stat.S_ISDIR(status.st_mode)
-        )
+        own_folders = [path for path, status in statuses.items() if status and stat.S_ISDIR(status.st_mode)]
+        self._folder_paths = folders.watch([*own_folders, *filter(folders.is_shared_input, self._shared)])
 
     def attach_versions(self, result: bytes) -> bytes:
         """Return the pickle of the item's result, preceded by the versions of its files if it has any."""
-        versions = [version for path in self._before if (version := self._read_version(path))]
-        versions += map(self._folders.read_version, self._folder_paths)
+        versions = self.list_versions()
         return b"%b%b\n%b" % (_MARK, json.dumps(versions).encode(), result) if versions else result
+
+    def list_versions(self) -> list[FileVersion]:
+        """Return the versions of the files and folders, after the item has run."""
+        files = [version for path in self._before if (version := self._read_version(path))]
+        folders = map(self._folders.read_version, self._folder_paths)
+        return files + [folder._replace(is_shared=folder.path in self._shared) for folder in folders]
 
     def _read_version(self, path: str) -> FileVersion | None:
         before = self._before[path]

@@ -90,5 +90,22 @@ def list_folder(folder: str) -> LocalFiles:
     return LocalFiles(folder, names)
 
 
+def has_few_files(folder: str) -> bool:
+    """Return whether a folder has at most ``MAX_HASHED_FILES`` visible entries, without listing more."""
+    num_entries = 0
+    waiting = [folder]
+    while waiting:
+        with contextlib.suppress(OSError), os.scandir(waiting.pop()) as entries:
+            for entry in entries:
+                if entry.name.startswith("."):
+                    continue
+                num_entries += 1
+                if num_entries > MAX_HASHED_FILES:
+                    return False
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(entry.path)
+    return True
+
+
 def _digest(values: object) -> str:
     return hashlib.sha256(ascii(values).encode()).hexdigest()[:32]
