@@ -185,6 +185,19 @@ def test_datatrove_completions_are_refused_after_an_input_file_was_added_but_not
     assert take_calls() == "012"
 
 
+def test_datatrove_completions_are_refused_after_a_paths_file_or_one_of_its_files_has_changed():
+    body = "Local([JsonlReader('in', paths_file='chosen')], logging_dir='logs').run()"
+    Path("chosen").write_text("0.jsonl\n")
+    start(body, *HERE)
+    Path("in/1.jsonl").unlink()
+    start(body, "--dry-run")
+    Path("chosen").write_text("2.jsonl\n")
+    assert "have changed since ranks" in start(body, "--dry-run", code=1)
+    Path("chosen").write_text("0.jsonl\n")
+    Path("in/0.jsonl").write_text("{}")
+    assert "have changed since ranks" in start(body, "--dry-run", code=1)
+
+
 def test_resume_from_another_folder_finds_the_datatrove_scripts_modules_and_files():
     Path("beside_script.py").write_text("def step(data, rank, world_size):\n    yield from data\n")
     Path("fail1").touch()

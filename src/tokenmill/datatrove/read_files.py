@@ -7,6 +7,7 @@ would skip some files and read others twice. ``completions`` therefore compares 
 import os
 from typing import Any
 
+import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from tokenmill.storage.fingerprints import LocalFiles
@@ -29,9 +30,12 @@ def list_read_files(executor: Any) -> dict[str, LocalFiles]:
     files_by_reader = {}
     for step in executor.pipeline:
         folder = getattr(step, "data_folder", None)
-        if folder is None or not _is_local(folder) or not hasattr(step, "glob_pattern"):
+        if folder is None or not hasattr(step, "glob_pattern"):
             continue
-        if getattr(step, "paths_file", None):  # that file chooses the inputs, from a folder that may be huge
+        paths_file = getattr(step, "paths_file", None)
+        if paths_file:
+            files_by_reader |= _list_chosen_files(folder, paths_file)
+        if paths_file or not _is_local(folder):
             continue
         names = folder.list_files(recursive=getattr(step, "recursive", True), glob_pattern=step.glob_pattern)
         inner_outputs = tuple(path for path in written if path.startswith(f"{folder.path}/"))
@@ -40,6 +44,20 @@ def list_read_files(executor: Any) -> dict[str, LocalFiles]:
             reader = os.path.join(folder.path, step.glob_pattern or "")
             files_by_reader[reader] = LocalFiles(folder.path, read_names)
     return files_by_reader
+
+
+def _list_chosen_files(folder: Any, paths_file: object) -> dict[str, LocalFiles]:
+    """Return a reader's local ``paths_file``, and the local files that it names in the reader's folder."""
+    if not isinstance(paths_file, str) or not os.path.isfile(paths_file):
+        return {}
+    path = os.path.abspath(paths_file)
+    chosen = {path: LocalFiles(os.path.dirname(path), [os.path.basename(path)])}
+    if _is_local(folder):
+        with fsspec.open(path, "rt", compression="infer") as lines:
+            files = LocalFiles(folder.path, map(str.strip, lines))
+        if files.statuses:
+            chosen[f"{folder.path} that {path} names"] = files
+    return chosen
 
 
 def _is_local(folder: Any) -> bool:
