@@ -14,6 +14,7 @@ from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.mapping.script import ScriptConfig
+from tokenmill.mapping.script_data import list_changed_data
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
@@ -57,7 +58,7 @@ def choose_repetition(
     unchanged. Otherwise the value is raised by one. ``again`` also raises it for a finished job.
 
     Raises:
-        InputChangedError: a file has changed that may be a config or an output, and no option decides.
+        InputChangedError: a file has changed that may be an input or an output, and no option decides.
     """
     last_job = _find_last_job(run_dir)
     if last_job is None:
@@ -74,14 +75,14 @@ def choose_repetition(
 
 
 def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: RerunOptions) -> bool:
-    """Return whether the code or a config of a finished command has changed."""
+    """Return whether the code, a config or the named data of a finished command has changed."""
     modules = UserModules(site_folders(site_of(make_executor(placement, only_look=True))))
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)
     changes = code.list_changes()
-    doubtful = code.list_doubtful_files()
+    doubtful = code.list_doubtful_files() + list_changed_data(last_job)
     if changes or (doubtful and options.uses_new):
         names = describe_changes(changes + doubtful)
-        print_note(f"the command runs again, since its code or a config has changed: {names}")
+        print_note(f"the command runs again, since its code or a file that it reads has changed: {names}")
         return True
     if doubtful:
         raise InputChangedError(

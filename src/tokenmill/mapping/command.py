@@ -20,7 +20,7 @@ from tokenmill import storage
 from tokenmill.base.environment import variables
 from tokenmill.errors import FormatError, ItemError
 from tokenmill.mapping.calls import current_run_url, list_stop_signals
-from tokenmill.mapping.item_files import ItemPaths
+from tokenmill.mapping.item_files import NODE_FOLDERS, ItemPaths
 from tokenmill.mapping.live_output import LiveOutput
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.shell_process import run_script
@@ -30,8 +30,6 @@ __all__: list[str] = []
 
 WORD_MARK = re.compile(r"\{(TOKENMILL_WORD_\d+)\}")
 """Matches the marker that takes the place of a placeholder in ``ShellCommand.other_words``."""
-_NODE_FOLDERS = ("/usr/", "/bin/", "/sbin/", "/etc/", "/opt/", "/sys/")
-"""Folders whose files may differ from node to node, and so are not compared if a command names them."""
 _MAX_INLINE_BYTES = 1 << 15  # more stdout goes to a file, since a whole batch's results are held in memory
 _TAIL_BYTES = 2000  # of stderr and stdout that the error of a failed command quotes
 _MAX_SHOWN_CHARACTERS = 200
@@ -128,7 +126,7 @@ class ShellCommand:
         for word in self.other_words:
             if WORD_MARK.search(word):
                 own.append(WORD_MARK.sub(lambda mark: values.get(mark[1], ""), word))
-            elif word not in self.scripts and not word.startswith(_NODE_FOLDERS):
+            elif word not in self.scripts and not word.startswith(NODE_FOLDERS):
                 shared.append(word)
         return ItemPaths(list(dict.fromkeys(own)), shared)
 

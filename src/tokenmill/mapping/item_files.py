@@ -25,6 +25,8 @@ from tokenmill.storage.fingerprints import (
 
 __all__: list[str] = []
 
+NODE_FOLDERS = ("/usr/", "/bin/", "/sbin/", "/etc/", "/opt/", "/sys/")
+"""Folders whose files may differ from node to node, and so are not compared if a command names them."""
 _MAX_PROBES = 100
 """An item whose first strings name no file is taken for text, which spares the file server."""
 _MAX_PATH_CHARACTERS = 4096

@@ -44,6 +44,7 @@ from tokenmill.mapping.restarts import (
     fill_arguments,
     find_checkpoint,
 )
+from tokenmill.mapping.script_data import record_named_data
 from tokenmill.mapping.script_output import ScriptOutput
 from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
 from tokenmill.mapping.signals import describe_exit, ignore_early_notice, starting_user_code
@@ -169,7 +170,9 @@ def run(config: ScriptConfig, task: Task) -> None:
     start = _Start(**(task.published("start") or {}))
     with contextlib.ExitStack() as stack:
         if task.rank == 0:
-            stack.enter_context(record_changes_in_job(open_job_folder(task), config.working_dir))
+            folder = open_job_folder(task)
+            stack.enter_context(record_changes_in_job(folder, config.working_dir))
+            stack.enter_context(record_named_data(folder, config.command, config.working_dir))
         _run_command(config, task, ranks, start)
 
 

@@ -459,6 +459,27 @@ def test_submit_reruns_after_a_code_edit_but_not_because_of_its_own_outputs():
 
 
 @pytest.mark.not_quick
+@pytest.mark.parametrize("data", ["rows/a.csv", pytest.param("rows", marks=pytest.mark.slow)])
+def test_submit_is_refused_after_a_change_of_data_that_its_command_names(data):
+    def submit(*flags, code=0):
+        words = ["submit", "--executor", "local", *flags, "--", "bash", "go.sh", data, "copy.csv"]
+        result = CliRunner().invoke(app, words)
+        assert result.exit_code == code, result.stderr
+        return result
+
+    write("go.sh", "grep -rh . $1 | tee $2")
+    write("rows/a.csv", "1")
+    write("copy.csv", "")
+    submit()
+    write("rows/a.csv", "1")
+    write("copy.csv", "an output may change")
+    assert "NOTHING RUNS" in submit().stderr
+    write("rows/a.csv", "2")
+    assert data in submit(code=1).stderr
+    assert submit("--use-new-inputs").stdout == "2\n"
+
+
+@pytest.mark.not_quick
 def test_submit_reports_outputs_overwritten_by_another_run_without_rerunning(caplog):
     def submit(value):
         words = ["submit", "--executor", "local", "--", "bash", "go.sh", value, "--results", "results.json"]

@@ -178,6 +178,25 @@ def list_output_paths(command: Sequence[str], folder: str) -> list[str]:
     return [file.path for file in named if file.is_named_as_output]
 
 
+def list_data_paths(command: Sequence[str], folder: str) -> list[str]:
+    """Return the absolute paths that a command names, apart from its code, its configs and its outputs.
+
+    In shell code, only the values of long options and of ``key=value`` count, and not those of ``mkdir -p``.
+    The paths need not exist.
+    """
+    named_files = find_named_files(command, folder)
+    outputs = list_output_paths(command, folder)
+    paths = []
+    for option, value in _list_arguments(command, folder):
+        path = os.path.normpath(os.path.join(folder, value))
+        is_argument = value in command or len(option) > len("-p")
+        is_other = value in outputs or path in named_files or value.endswith(".py")
+        holds_folder = f"{folder}/".startswith(os.path.join(path, ""))
+        if is_argument and path.isprintable() and not (is_other or holds_folder):
+            paths.append(path)
+    return paths
+
+
 def _list_arguments(command: Sequence[str], folder: str) -> list[tuple[str, str]]:
     """Return each word of a command and of its shell code as (option, value), where the option may be "".
 

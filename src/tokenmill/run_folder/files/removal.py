@@ -67,6 +67,7 @@ ANY_JOB_FILE = "|".join(
         r"(episodes|quarantine|readers|released|removed|status|submissions|verdicts|withdrawn)/.+",
         r"(cancelled|cpu_microbatch|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
         r"changed_in_job\.json",
+        r"named_data\.json",
         rf"{re.escape(JOB_YAML)}|{re.escape(MANIFEST_JSON)}|plan\.jsonl",
     ]
 )
