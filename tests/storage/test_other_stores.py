@@ -7,10 +7,10 @@ from unittest import mock
 import botocore.exceptions
 import fsspec
 import pytest
-from fsspec.implementations.memory import MemoryFileSystem
+from fsspec.implementations.memory import MemoryFile, MemoryFileSystem
 
 from tokenmill import storage
-from tokenmill.errors import ConfigError, StorageError
+from tokenmill.errors import ConfigError, InputChangedError, StorageError
 from tokenmill.run_folder.graph import refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.storage import client
@@ -28,6 +28,15 @@ def test_publish_once_on_existing_object_succeeds_only_if_content_is_its_own(sto
 
     with mock.patch.object(MemoryFileSystem, "pipe_file", refused):
         assert storage.publish_once(f"memory:/{tmp_path}/record", b"mine") is is_own
+
+
+def test_file_of_another_store_is_refused_if_its_etag_has_changed(tmp_path, monkeypatch):
+    url = f"memory:/{tmp_path}/rows"
+    storage.write_atomic(url, b"new")
+    monkeypatch.setattr(MemoryFile, "details", {"etag": '"b2"'}, raising=False)
+    assert storage.open_input(url, version="3 b2").read() == b"new"
+    with pytest.raises(InputChangedError):
+        storage.open_input(url, version="3 a1").read()
 
 
 def test_unsupported_storage_protocol_is_refused_as_run_folder():

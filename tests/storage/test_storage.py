@@ -22,6 +22,14 @@ def base(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(request.getfixturevalue("s3_base"))
 
 
+def test_private_output_file_stays_private_when_it_is_replaced(tmp_path: Path) -> None:
+    path = tmp_path / "rows.csv"
+    path.touch(0o600)
+    with storage.OutputFile(str(path), replaces=True) as file:
+        file.write(b"new")
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
 def test_write_atomic_replaces_existing_file_and_remove_is_idempotent(base: str) -> None:
     url = storage.join(base, "x.json")
     assert not storage.exists(url)

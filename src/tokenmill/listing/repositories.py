@@ -9,6 +9,7 @@ Archives and *row files* (such as JSONL or Parquet) are entries too. Any other f
 
 import contextlib
 import glob
+import hashlib
 import logging
 import os
 import re
@@ -263,15 +264,17 @@ def _is_archive_or_rows(path: str, *, is_data_folder: bool) -> bool:
 def _describe_entry(path: str) -> FileInfo:
     """Return the size and version of a file, a source tree, or a checkout's objects including history.
 
-    A source tree's version has the latest modification time of its files.
+    A source tree's version has a digest of its files' names, sizes and modification times.
     """
     if not os.path.isdir(path):
         return FileState.of_local(os.stat(path)).describe(path)
     object_folders = (os.path.join(path, ".git", "objects"), os.path.join(path, "objects"))
     root = next(filter(os.path.isdir, object_folders), path) if is_checkout(path) else path
-    statuses = [os.lstat(os.path.join(folder, name)) for folder, _, names in os.walk(root) for name in names]
-    num_bytes = max(1, sum(status.st_size for status in statuses))
+    files = (os.path.join(folder, name) for folder, _, names in os.walk(root) for name in names)
+    statuses = {file.removeprefix(root): os.lstat(file) for file in files}
+    num_bytes = max(1, sum(status.st_size for status in statuses.values()))
     if is_checkout(path):
         return FileInfo(url=path, num_bytes=num_bytes, version=_find_version(path))
-    modified_ns = max((status.st_mtime_ns for status in statuses), default=0)
-    return FileState(num_bytes=num_bytes, tag=str(modified_ns)).describe(path)
+    stamps = sorted((name, status.st_size, status.st_mtime_ns) for name, status in statuses.items())
+    tag = hashlib.sha256(ascii(stamps).encode()).hexdigest()[:16]
+    return FileState(num_bytes=num_bytes, tag=tag).describe(path)

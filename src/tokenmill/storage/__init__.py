@@ -737,7 +737,10 @@ class OutputFile(io.RawIOBase):
             on_failure.callback(super().close)  # else the garbage collector would close a missing file
             if is_local(url):
                 path = _path_of(url)
-                descriptor = local.create(self._partial or path, sharing.choose_mode(path))
+                mode = sharing.choose_mode(path)
+                if replaces and os.path.isfile(path):  # a file that the user has made private stays so
+                    mode &= os.stat(path).st_mode | stat.S_IRWXU
+                descriptor = local.create(self._partial or path, mode)
                 self._file: BinaryIO = os.fdopen(descriptor, "wb")
             elif store := _s3(url):
                 self._file = cast("BinaryIO", store.create(url))

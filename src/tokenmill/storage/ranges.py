@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO, Protocol
 
 from tokenmill.errors import InputError, NetworkError, StorageError
-from tokenmill.storage.versions import FileState, size_of
+from tokenmill.storage.versions import FileState, size_of, tag_of
 
 __all__ = ["BLOCK_BYTES", "Blocks", "Check", "OpenedFile", "RangeReader", "RangeSource", "input_errors"]
 
@@ -258,8 +258,11 @@ class OpenedFile:
         self._url = url
 
     def state(self) -> FileState:
-        """Return the file's state, of which only the size is known."""
-        return FileState(num_bytes=self._file.seek(0, io.SEEK_END))
+        """Return the file's size, and its ETag if the file system has one."""
+        details = getattr(self._file, "details", None) or {}
+        return FileState(
+            num_bytes=self._file.seek(0, io.SEEK_END), tag=tag_of(str(details.get("etag") or ""))
+        )
 
     def blocks(self, start: int, end: int, check: Check) -> Blocks:
         """Yield the bytes [start, end) in blocks."""

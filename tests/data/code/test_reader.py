@@ -25,6 +25,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.listing.cache import listings
 from tokenmill.listing.locations import files_of_paths
+from tokenmill.listing.repositories import list_repositories
 from tokenmill.run_folder.changes import changed_inputs
 from tokenmill.run_folder.jobs.plan import cut
 from tokenmill.run_folder.reading import folders_of
@@ -148,6 +149,13 @@ def test_git_checkout_gives_committed_files_and_its_remote_url_without_credentia
             CODE,
         )
         assert document.metadata["revision"] == git(folder, "rev-parse", "HEAD")
+
+
+def test_source_tree_gets_another_version_when_a_file_is_renamed(project):
+    [before] = list_repositories(str(project))
+    (project / "src/main.py").rename(project / "vendor/main.py")
+    [after] = list_repositories(str(project))
+    assert after.version != before.version
 
 
 def test_code_reader_finds_all_repositories_in_a_folder_or_glob(tmp_path, caplog):
