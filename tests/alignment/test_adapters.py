@@ -11,8 +11,10 @@ import torch
 import transformers
 from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import files, run_job, write_model
+from typer.testing import CliRunner
 
 from tokenmill.checkpoint.tensor_files import open_pieces
+from tokenmill.cli import app
 from tokenmill.errors import InputError, TrainingError
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.mamba import MambaConfig
@@ -70,6 +72,15 @@ def test_multimodal_model_adapter_uses_transformers_names_and_merges_only_text_d
     assert "changes to an encoder are left out" in caplog.text
     # A merged model is exported with its encoder, so an adapter of it must have the multimodal names too.
     assert is_multimodal_decoder(open_pieces(merged["checkpoint"]).state)
+
+    # Further training would end in a model with the base model's encoder.
+    config_path = Path(trained["adapter"][1].url)
+    named_base = {"base_model_name_or_path": str(tmp_path / "model")}
+    config_path.write_text(json.dumps(json.loads(config_path.read_text()) | named_base))
+    command = f"run sft --model {path.parent} --data sample://chat --chat-template plain --executor local"
+    done = CliRunner().invoke(app, f"{command} -o {tmp_path / 'run'}")
+    assert done.exit_code == 1
+    assert "changes a vision or audio encoder" in done.output
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ from tokenmill.alignment.weights import Role
 from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.presets import preset
+from tokenmill.telemetry import is_warning
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 
 MERGE = "tokenmill.alignment.adapters.run_merge"
@@ -69,7 +70,7 @@ def test_sft_report_lists_chosen_hyperparameters_and_warns_of_too_few_steps(smal
     def notes(name, config):
         task = task_of(tmp_path / name, small["conversations"])
         records = metrics_of(run_task("sft", config, task))
-        tables = [each for each in task.report.figures if each.get("columns") == ["note"]]
+        tables = [each for each in task.report.figures if each.get("columns") == ["note"] or is_warning(each)]
         return len(records), {each["title"].split()[0]: each["rows"][0][0] for each in tables}
 
     count, found = notes("sft", {"batch_size": 64})

@@ -200,6 +200,13 @@ def test_evaluate_recipe_gives_the_same_scores_as_the_evaluate_command():
         assert result["model"]["name"] == f"step-{result['model']['step']:06d}"
 
 
+def test_evaluate_recipe_refuses_rows_that_exceed_the_context():
+    Path("long.csv").write_text(f"question,answer\n{'Why not? ' * 3000},yes\n")
+    words = "run evaluate --model router@10 --items long.csv -o scores --dry-run"
+    assert "context is too short for long" in invoke(words, code=1)
+    invoke(f"{words} --set jobs.evaluate.config.truncate=true")
+
+
 def test_evaluate_recipe_accepts_task_definitions_and_column_flags():
     words = "run evaluate --model router@10 --max-new-tokens 4 --executor local -o scores --items"
     Path("route.yaml").write_text(json.dumps(DEFINITION))

@@ -233,6 +233,14 @@ def test_external_token_files_naming_different_tokenizers_are_refused(folder, so
     assert not find_warnings(folder, sources, declared)
 
 
+def test_default_packing_is_refused_for_chunks_that_end_within_a_document(folder):
+    ids = (folder / "narrow.ds").read_bytes()
+    (folder / "narrow.ds").write_bytes(ids[:-2] + ids[:2])
+    with pytest.raises(ConfigError, match="packing=chunks"):
+        find_warnings(folder, {"tokens": ["narrow.ds"]}, seq_len=48)
+    assert not find_warnings(folder, {"tokens": ["narrow.ds"]}, seq_len=48, packing="chunks")
+
+
 def test_prechunked_datatrove_training_file_triggers_hint_to_use_chunk_packing(folder):
     assert "packing=chunks" in find_warnings(folder, {"tokens": ["narrow.ds"]}, seq_len=48)
     assert not find_warnings(folder, {"tokens": ["narrow.ds"]}, seq_len=48, packing="chunks")

@@ -25,7 +25,9 @@ from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.stored import find_model
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.temporary import temporary_folder
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -36,6 +38,8 @@ __all__: list[str] = []
 
 _FOR_TEXT = AdapterMergeConfig(nf4=None, text_only=True)
 """The options of a merge whose result tokenmill runs, which never uses an encoder."""
+_WHOLE = AdapterMergeConfig(nf4=None)
+"""The options of a merge whose result may be exported, with its encoders."""
 _log = logging.getLogger("tokenmill.alignment")
 
 
@@ -52,7 +56,7 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
         given_tokenizer,
         folder,
         config.implementation,
-        _FOR_TEXT,
+        _WHOLE if _is_handed_on(task) else _FOR_TEXT,
     ) as merged:
         publish_weights(
             task,
@@ -67,6 +71,20 @@ def run_import(config: ModelImportConfig, task: Task) -> None:
     tensor_files.remove(folder)
 
 
+def _is_handed_on(task: Task) -> bool:
+    """Return whether a job of the run makes a new model or an export from the imported model."""
+    if not task.run_url:
+        return False
+    run = read_run(task.run_url)
+    kinds = read_kinds(run)
+    readers = [
+        kinds[job["name"]]
+        for job in run["recipe"]["jobs"]
+        if job["inputs"].get("checkpoint") == f"{task.job.name}.checkpoint"
+    ]
+    return any(kind.is_training or kind.role in ("new_tokens", "conversion", "export") for kind in readers)
+
+
 def load_adapter(adapter: ResolvedModel, config: EngineConfig, world: World | None) -> LoadedModel:
     """Load an adapter merged into its base model, or this rank's shard of the merged model.
 
@@ -79,7 +97,7 @@ def load_adapter(adapter: ResolvedModel, config: EngineConfig, world: World | No
 def write_merged(adapter: ResolvedModel, folder: str) -> ResolvedModel:
     """Write the merged model into ``folder`` as a checkpoint and a tokenizer, and return that model."""
     model = replace(adapter, url=f"{folder}/checkpoint", tokenizer_url=f"{folder}/tokenizer")
-    with _open_merged(adapter, AdapterMergeConfig(nf4=None)) as merged:
+    with _open_merged(adapter, _WHOLE) as merged:
         write_checkpoint(
             model.url,
             merged.weights,

@@ -156,6 +156,8 @@ class EvaluateConfig:
     """A served model to evaluate instead of the input ``checkpoint``."""
     conversations: ConversationsConfig | None = added(None)  # noqa: RUF009 - None
     """Options for files of conversations among the items: judge, columns, encoding, sheet and tool calls."""
+    truncate: bool = added(False)
+    """Start the job even if more than 1 % of your own rows do not fit into the model's context."""
 
     def __post_init__(self) -> None:
         check_range(self, "num_continuations", at_least=4)

@@ -14,9 +14,11 @@ from typing import Any
 from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config import yaml_values
 from tokenmill.config.user_functions import locate_function, names_function
+from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REWARD
+from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.own_files import (
     TaskFiles,
     check_task_files,
@@ -28,10 +30,12 @@ from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inference.trained_prompt import PromptChoice, describe_unused, read_model_defaults
 from tokenmill.inputs.adapter_names import is_adapter
 from tokenmill.inputs.finder import InputFinder, is_bare_name
+from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.external_models import is_external
+from tokenmill.recipes.external_models import find_adapter_base, is_external
 from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.preflight import facts_of, tokens_needed
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.graph import source_of
@@ -172,7 +176,53 @@ def _with_task_files(draft: RecipeDraft, job: str, models: list[_GivenModel]) ->
 
         options = yaml_values.build(EvaluateConfig, config, place)
         check_task_files(all_files, options, spell_option, finds_calls=reading_config.tool_calls)
+        if not options.truncate:
+            # The checkpoints of a training run have the same context and tokenizer.
+            for model in {model.run or model.name: model for model in models}.values():
+                _check_context(draft, job, model, all_files, options)
     return draft.with_job(job, {**draft.jobs[job], "config": config})
+
+
+def _check_context(
+    draft: RecipeDraft, job: str, model: _GivenModel, files: TaskFiles, options: EvaluateConfig
+) -> None:
+    """Raise ConfigError if too many of the user's own rows do not fit into a model's context."""
+    tokenizer = draft.inputs.get(draft.inputs_of(job).get("tokenizer", ""))
+    tokenizer = tokenizer or resolve_model(model.url, is_dry_run=True).tokenizer_url
+    weights = model.url
+    if base := find_adapter_base([model.url]):
+        weights = base.model
+        tokenizer = tokenizer or base.tokenizer
+    tokenizer_files = _list_files(draft, "tokenizer", tokenizer) if tokenizer else []
+    facts = facts_of(_list_files(draft, "checkpoint", weights), tokenizer_files, model.name)
+    context = options.engine.seq_len or facts.context_tokens
+    if facts.tokenizer is None or not context:
+        return
+    definitions, shots, items = map(list_pieces, (files.definitions, files.shots, files.items))
+    manager = TaskManager(
+        options.suite, options.formats, options.asks, definitions, shots, options.conversations
+    )
+    manager.name_tasks(items)
+    own_rows = [
+        piece for piece in items if manager.holds_conversations(piece) or manager.holds_choice_rows(piece)
+    ]
+    for task, num_tokens in tokens_needed(manager, own_rows, facts.tokenizer, options.max_items).items():
+        if num_tokens > context:
+            raise ConfigError(
+                f"the model's context is too short for {task}",
+                where=model.name,
+                expected=f"{num_tokens:,} tokens",
+                got=f"{context:,}",
+                fix=f"accept left-truncated prompts: --set jobs.{job}.config.truncate=true",
+            )
+
+
+def _list_files(draft: RecipeDraft, key: str, value: Any) -> list[InputFile]:
+    """Return the files that the recipe input ``key`` would have with this value."""
+    finder = InputFinder(True, draft.place)
+    recipe = Recipe(name=draft.name, inputs={key: finder.urls(key, value)}, jobs=(), results=finder.results)
+    source = source_of(recipe, key)
+    return input_files(source, key) if source else []
 
 
 def _read_defaults(model: _GivenModel) -> PromptDefaults:

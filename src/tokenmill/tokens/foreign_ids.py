@@ -62,6 +62,11 @@ class ForeignIds:
             )
         return ids
 
+    def ends_within_document(self) -> bool:
+        """Return whether documents have an end token, and the file's last id is another one."""
+        last_ids = self.read(self.layout.num_tokens - 1, self.layout.num_tokens)
+        return self._declared.end_id is not None and bool((last_ids != self._declared.end_id).any())
+
     def count_documents(self) -> int:
         """Return the number of documents. Without an index, the first call scans the whole file."""
         return self.layout.num_documents if self.layout.read_ends else len(self._scanned_ends)

@@ -20,7 +20,7 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.foreign import declaration_fix, split_input
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, GrownTokenizer, NewTokens, add_tokens
 from tokenmill.tokens.ranges import map_reads
-from tokenmill.tokens.shards import TokenShard, list_foreign_layouts, open_shard
+from tokenmill.tokens.shards import TokenShard, has_cut_document, list_foreign_layouts, open_shard
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -65,6 +65,8 @@ class Vocabulary:
 
     Such files may hold shuffled chunks of equal length, which is then at most this number of tokens.
     """
+    has_cut_document: bool = field(default=False, compare=False)
+    """Whether a token file ends within a document, which confirms that it holds chunks."""
     num_tokens: int = field(default=0, compare=False)
     """Total tokens in the token files, extrapolated if only a sample was read. 0 if unknown."""
 
@@ -252,6 +254,7 @@ def _build_vocabulary(
         max_chunk_tokens=math.gcd(
             *(layout.num_tokens for layout in layouts.values() if layout.may_be_chunked)
         ),
+        has_cut_document=has_cut_document(shards),
         num_tokens=round(files_per_sampled * sum(shard.num_tokens for shard in shards)),
     )
 

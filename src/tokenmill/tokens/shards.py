@@ -481,6 +481,11 @@ def list_foreign_layouts(shards: Sequence[TokenSource]) -> dict[str, IdLayout]:
     return {shard.url: shard.foreign.layout for shard in shards if isinstance(shard, _ForeignShard)}
 
 
+def has_cut_document(shards: Sequence[TokenSource]) -> bool:
+    """Return whether a file of another project ends within a document, as shuffled chunks do."""
+    return any(isinstance(shard, _ForeignShard) and shard.foreign.ends_within_document() for shard in shards)
+
+
 def _version_of(head: bytes, url: str) -> int:
     if len(head) < _HEADER.size or head[:8] != _MAGIC:
         raise FormatError("the file is not a token shard", where=url, expected=str(_MAGIC), got=str(head[:8]))

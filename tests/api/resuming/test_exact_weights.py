@@ -143,6 +143,14 @@ def test_run_at_best_may_resolve_to_a_step_before_the_branch_point():
     assert f"run@{best}" in expand_all("run@all")
 
 
+def test_branch_fails_if_it_does_not_beat_a_best_step_whose_weights_are_gone():
+    best = find_lowest_loss(overfit("sft"))
+    longer = "resume run --set train.num_steps=9 --set train.keep_best=true"
+    assert f"no later step is better than step {best}" in command(longer, code=1)
+    command("resume run --set jobs.train.config.keep_best=false")
+    assert open_weights("run").state.step == 9
+
+
 def test_model_and_run_objects_keep_their_weights_after_the_run_is_retrained():
     first = train("sft")
     model = tokenmill.load_model(first, quiet=True)

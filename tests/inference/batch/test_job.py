@@ -14,10 +14,11 @@ import pytest
 from served import serving
 from trained import TrainedModel, pieces_of
 
-from tokenmill.data.readers import read_documents
+from tokenmill.data.readers import Account, read_documents
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
+from tokenmill.inference.batch.rows import read_rows, result_line
 from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
@@ -152,6 +153,16 @@ def test_openai_batch_input_gives_a_response_or_error_for_each_line(task_of: Mak
     for result, word in zip(results[1:], ["top_a", "chat template", "/v1/embeddings", "hot"], strict=True):
         assert result["response"] is None
         assert word in result["error"]["message"]
+
+
+def test_responses_api_result_shows_the_sampling_options_of_the_engine(task_of: MakeTask) -> None:
+    config = BatchConfig(format="openai", sampling=SamplingConfig(temperature=0.5))
+    [row] = read_rows(config, task_of([line("a", "/v1/responses", input="hi", top_p=0.9)]), Account())
+    choice = {"index": 0, "message": {"role": "assistant", "content": "ho"}, "finish_reason": "stop"}
+    usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
+    answer = {"response": {"model": "m", "created": 0, "choices": [choice], "usage": usage}}
+    body = json.loads(result_line(row, answer, config))["response"]["body"]
+    assert (body["temperature"], body["top_p"]) == (0.5, 0.9)
 
 
 def test_responses_api_batch_lines_are_answered_like_chat_completions(task_of: MakeTask) -> None:

@@ -24,7 +24,7 @@ from tokenmill.alignment.verdict.evidence import Probes, SelectingMetric, Tuning
 from tokenmill.alignment.verdict.outcome import is_start_best, rank_step
 from tokenmill.alignment.verdict.probes import list_general_examples, score_likelihood
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.run_folder.compatibility import Change, has_change
 
@@ -193,9 +193,13 @@ class Assessor:
         """Load the weights that become the job's result, and return the evidence for the verdict.
 
         ``records`` are the logged metrics of the training steps. Only rank 0 has them.
+
+        Raises:
+            InputError: the best step is before a branch, and its weights are gone.
         """
         result_step = self._best_step if self._config.keep_best else last_step
         if result_step != last_step:
+            self._check_saved(result_step, last_step)
             best.load_best(self._session.task, self._updater, result_step)
         if self._is_first_postponed:
             with self._open_base_model() as base:
@@ -206,6 +210,16 @@ class Assessor:
             best.load_best(self._session.task, self._updater, 0)
             return replace(evidence, result_step=0, final=self._first or Probes(), discarded=evidence)
         return evidence
+
+    def _check_saved(self, best_step: int, last_step: int) -> None:
+        task = self._session.task
+        if not self._session.on_first(lambda: best.is_saved(task, best_step)):
+            raise InputError(
+                f"no later step is better than step {best_step}, whose weights no longer exist",
+                where=f"jobs.{task.job.name}.config.keep_best",
+                fix=f"to take step {last_step}: tokenmill resume RUN --set jobs.{task.job.name}.config."
+                "keep_best=false; or train from step 1 in another --run-dir",
+            )
 
     def _collect(
         self, result_step: int, last_step: int, records: Sequence[Mapping[str, Any]]
@@ -365,10 +379,9 @@ class Assessor:
             task = self._session.task
             if not self._session.on_first(lambda: best.copy_best(task, checkpoint_url, best_step)):
                 task.log.warning(
-                    "the weights of the best step (%d) no longer exist, so only a later step can be the best",
+                    "the weights of the best step (%d) are gone, so the job needs a better later step",
                     best_step,
                 )
-                return
         self._measurements = earlier | self._measurements
         self._best_step = best_step
         self._saved_best_steps = [best_step]

@@ -23,7 +23,7 @@ from tokenmill.data.readers import number_documents
 from tokenmill.data.row_text import add_text_column
 from tokenmill.data.task_reading import keep_rows
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inference.api.reading import read_body
+from tokenmill.inference.api.reading import read_body, without_nulls
 from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.table import NO_TEXT, returns_table
@@ -256,13 +256,16 @@ def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Docu
     return answered
 
 
-def result_line(row: BatchRow, answer: Answer) -> bytes:
+def result_line(row: BatchRow, answer: Answer, config: BatchConfig) -> bytes:
     """Return the line for one row in the results file of an OpenAI batch."""
     is_answered = "reason" not in answer
     name = row.document.text
     body = answer.get("response")
     if body is not None and is_answered and row.document.url == _RESPONSES:
-        body = build_response(read_body(ResponsesRequest, row.document.metadata["body"]), body, name)
+        request = without_nulls(row.document.metadata["body"])
+        if config.endpoint is None:  # the response shows the values with which the engine has sampled
+            request = {"temperature": config.sampling.temperature, "top_p": config.sampling.top_p, **request}
+        body = build_response(read_body(ResponsesRequest, request), body, name)
     response = {"status_code": 200, "request_id": name, "body": body}
     error = {"code": answer.get("reason"), "message": answer.get("error")}
     return storage.dump_json(

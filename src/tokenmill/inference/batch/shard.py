@@ -48,7 +48,7 @@ def write(config: BatchConfig, task: Task) -> None:
         rows = ((row, _answer(row, answers)) for row in read_rows(config, task, Account()))
         if config.format == "openai":
             with task.output(f"results/{task.shard_name}.jsonl") as file:
-                file.writelines(result_line(row, answer) for row, answer in rows)
+                file.writelines(result_line(row, answer, config) for row, answer in rows)
         else:
             _write_documents(rows, config, task)
     tally.report(task)

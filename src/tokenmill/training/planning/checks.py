@@ -146,7 +146,7 @@ def check_training(
         _check_state(origins["checkpoint"], prefix)
     if start:
         _check_tokenizer(config, tokenizers, start, request.job, prefix)
-    warnings = _describe_chunks(config, tokenizers, prefix)
+    warnings = _check_chunks(config, tokenizers, prefix)
     warnings += _check_classes(config, 0 if tokenizer is None else tokenizer.size, request.job)
     warnings += _describe_order(config, origins.get("checkpoint"), prefix)
     warnings += _describe_idle_vocabulary(config, prefix, has_checkpoint=has_checkpoint)
@@ -201,24 +201,34 @@ def _describe_order(config: TrainerConfig, parent: InputOrigin | None, prefix: s
     return (warning,) if warning else ()
 
 
-def _describe_chunks(
+def _check_chunks(
     config: TrainerConfig, tokenizers: Sequence[tuple[str, Vocabulary]], prefix: str
 ) -> tuple[str, ...]:
-    """Return a warning if .ds files seem to hold shuffled chunks that the packing would cut across.
+    """Refuse the default packing for .ds files of shuffled chunks, which it would cut across.
 
-    Only the lengths of the files reveal such chunks.
+    Returns a warning if the user has chosen the packing, or if the lengths of the files may be chance.
     """
     chunk_size = config.seq_len + 1
     # One in ``chunk_size`` files has a divisible length by chance. Held-out data is often a single file, so
     # it is ignored.
-    trained = [
-        (name, vocabulary.max_chunk_tokens) for name, vocabulary in tokenizers if name in config.mixture
-    ]
-    names = [name for name, num_tokens in trained if num_tokens and num_tokens % chunk_size == 0]
-    if not names or config.packing == "chunks":
+    trained = [(name, shards) for name, shards in tokenizers if name in config.mixture]
+    chunked = {
+        name: shards
+        for name, shards in trained
+        if shards.max_chunk_tokens and shards.max_chunk_tokens % chunk_size == 0
+    }
+    if not chunked or config.packing == "chunks":
         return ()
+    names = ", ".join(chunked)
+    if config.packing == "cut" and any(shards.has_cut_document for shards in chunked.values()):
+        raise ConfigError(
+            f"the .ds files of {names} hold shuffled chunks of {chunk_size} tokens, so most sequences would "
+            "join two unrelated chunks",
+            where=f"{prefix}.packing",
+            fix=f"train on one chunk per sequence, as nanotron does: --set {prefix}.packing=chunks",
+        )
     return (
-        f"the .ds files of {', '.join(names)} seem to hold shuffled chunks of {chunk_size} tokens, which "
+        f"the .ds files of {names} seem to hold shuffled chunks of {chunk_size} tokens, which "
         f"packing: {config.packing} does not keep intact; to train on one chunk per sequence, as nanotron "
         f"does: --set {prefix}.packing=chunks",
     )
