@@ -372,7 +372,8 @@ def test_superscripts_in_xlsx_docx_and_confluence_exports_are_marked_with_a_care
     cell = CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6"))
     word = io.BytesIO(
         build_docx(
-            b'<w:p><w:r><w:t>10</w:t></w:r><w:r><w:rPr><w:rStyle w:val="Up"/></w:rPr><w:t>6</w:t></w:r></w:p>'
+            b'<w:p><w:r><w:t>10</w:t></w:r><w:r><w:rPr><w:rStyle w:val="Power"/></w:rPr>'
+            b"<w:t>6</w:t></w:r></w:p>"
         )
     )
     with zipfile.ZipFile(word, "a") as archive:
@@ -380,7 +381,8 @@ def test_superscripts_in_xlsx_docx_and_confluence_exports_are_marked_with_a_care
             "word/styles.xml",
             '<w:styles xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main">'
             '<w:style w:type="character" w:styleId="Up"><w:rPr><w:vertAlign w:val="superscript"/></w:rPr>'
-            "</w:style></w:styles>",
+            '</w:style><w:style w:type="character" w:styleId="Power"><w:basedOn w:val="Up"/></w:style>'
+            "</w:styles>",
         )
     files = {
         "a.xlsx": workbook(["text"], [cell]),

@@ -5,7 +5,9 @@ import json
 import pytest
 
 import tokenmill
+from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import InputError
+from tokenmill.operations.explain import explain_run
 from tokenmill.operations.watch import Watcher
 
 
@@ -31,5 +33,10 @@ def test_typed_blocklist_that_meets_no_url_fails_its_job_before_the_next_one_run
     with pytest.raises(InputError, match=r"(?s)has checked no document.*url_key=NAME"):
         run()
     assert read_states() == ["failed", "waiting"]
+    explanation = explain_run(str(tmp_path / "run"), LocalExecutor())
+    assert explanation.state == "failed"
+    assert "has checked no document" in explanation.sentences[0]
+    report = json.loads((tmp_path / "run/report.json").read_text())
+    assert [report["totals"]["state"], report["jobs"][0]["state"]] == ["failed", "failed"]
     run("jobs.read.config.reader.url_key=link")
     assert read_states() == ["complete", "complete"]

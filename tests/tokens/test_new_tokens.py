@@ -8,7 +8,7 @@ import transformers
 from packaging.version import Version
 from small_tokenizers import make
 
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, VersionError
 from tokenmill.tokens.new_tokens import NewTokens, add_tokens
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -52,11 +52,13 @@ def test_adding_token_to_llama_2_style_tokenizer_introduces_no_extra_spaces():
     normalizers, decoders = tokenizers.normalizers, tokenizers.decoders
     made.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
     made.decoder = decoders.Sequence([decoders.Replace("▁", " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)])
-    grown = add_tokens(Tokenizer(made.to_str().encode()), NewTokens(tokens=("abc",)))
-    assert grown.tokenizer.encode("a abc, b") == [1, 2, 6, 5, 1, 3]
+    old = Tokenizer(made.to_str().encode())
     if Version(tokenizers.__version__) < Version("0.23"):
-        assert "changes the spaces" in grown.warnings[0]
+        with pytest.raises(VersionError, match=r"tokenizers>=0\.23"):
+            add_tokens(old, NewTokens(tokens=("abc",)))
         pytest.skip("tokenizers 0.22 decodes an added token without the space that its normalizer prepends")
+    grown = add_tokens(old, NewTokens(tokens=("abc",)))
+    assert grown.tokenizer.encode("a abc, b") == [1, 2, 6, 5, 1, 3]
     assert grown.tokenizer.decode([1, 2, 6, 5, 1, 3]) == "a abc, b"
     assert grown.warnings == ()
 

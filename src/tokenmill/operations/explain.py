@@ -23,6 +23,7 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import JobStatus, job_status, read_progress
 from tokenmill.html.units import duration, moment
+from tokenmill.operations.lost_documents import find_loss
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.leases import is_running
@@ -117,7 +118,7 @@ def explain_run(run_url: str, executor: Executor) -> Explanation:
 
 def _find_blocking(run_url: str, names: set[str]) -> list[str]:
     """Return the incomplete jobs in ``names``, or upstream of them, whose parents are all complete."""
-    incomplete = {name for name, folder in folders_of(run_url).items() if folder.manifest() is None}
+    incomplete = {name for name, folder in folders_of(run_url).items() if not _is_complete(folder)}
     blocking = []
     # Go from children to parents, so that `names` grows by the ancestors before the loop reaches them.
     for row in reversed(read_run(run_url)["jobs"]):
@@ -126,6 +127,11 @@ def _find_blocking(run_url: str, names: set[str]) -> list[str]:
             if incomplete.isdisjoint(row["parents"]):
                 blocking.append(row["name"])
     return blocking[::-1]
+
+
+def _is_complete(folder: JobFolder) -> bool:
+    """Return whether all shards of a job are done, and the job has not lost documents."""
+    return folder.manifest() is not None and find_loss(job_status(folder)) is None
 
 
 class _Facts:
@@ -149,7 +155,7 @@ class _Facts:
         """Folders of the parents that are not complete, in the order of the recipe."""
         [row] = [row for row in read_run(self.run_url)["jobs"] if row["name"] == self.job]
         folders = [self.folders[name] for name in row["parents"]]
-        return [folder for folder in folders if folder.manifest() is None]
+        return [folder for folder in folders if not _is_complete(folder)]
 
     @cached_property
     def live(self) -> set[str] | None:
@@ -315,6 +321,8 @@ def _done(facts: _Facts, commit: Mapping[str, Any], target: str) -> str:
 def _job(facts: _Facts) -> tuple[str, list[str]]:
     """Return the state of a job and the sentences that explain it."""
     if manifest := facts.folder.manifest():
+        if loss := find_loss(facts.status):
+            return "failed", [f"{facts.job} has failed, although all its shards are done: {loss}"]
         return "complete", [_complete(facts, manifest)]
     running = [record for record in facts.attempts if facts.outcome(record) == "running"]
     lost = [
@@ -413,6 +421,8 @@ def _parent(facts: _Facts, parent: JobFolder) -> str:
     name = str(parent.record["job"]["name"])
     num_quarantined = len(parent.quarantined())
     failed = f", {num_quarantined} quarantined, so it will not complete by itself" if num_quarantined else ""
+    if parent.manifest() is not None:
+        failed = ", but it has failed"
     hint = f"`tokenmill explain {shlex.quote(facts.run_url)} {name}` says why"
     return f"it is waiting for {name}: {_count(parent)}{failed}; {hint}"
 

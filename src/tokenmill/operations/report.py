@@ -27,6 +27,7 @@ from tokenmill.operations.curves.stored import is_curve
 from tokenmill.operations.funnel import funnel_of, reading_of
 from tokenmill.operations.goodput import AttemptHistory, update_message
 from tokenmill.operations.job_labels import state_of_run
+from tokenmill.operations.lost_documents import fail_if_lost
 from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
 from tokenmill.operations.report_sections.files import build_text_warnings
@@ -130,9 +131,13 @@ def _build_report(run_url: str) -> dict[str, Any]:
         attempts = close_dead_attempts(tracker.folder, records, driven=driven)
         job = _job(tracker.folder, status, attempts, tracker.usage)
         job["parents"] = [*listed_job["parents"], *_list_recipe_inputs(job, run["recipe"]["inputs"])]
+        # A job that has lost documents counts as failed, but has the figures of a complete job.
+        checked_status = fail_if_lost(status)
+        if checked_status is not status:
+            job.update(state=checked_status.state, message=checked_status.message)
         jobs.append(job)
         attempt_times = _spans(attempts, status.state, now)
-        timeline.append({"name": status.name, "state": status.state, **attempt_times})
+        timeline.append({"name": status.name, "state": job["state"], **attempt_times})
     first_start = min((start for row in timeline for start, _ in row["spans"]), default=run["created"])
     _shift_timeline(timeline, first_start)
 

@@ -8,9 +8,11 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from importlib.metadata import version
 from typing import Any
 
-from tokenmill.errors import ConfigError, FormatError
+from tokenmill.base.installer import install_hint
+from tokenmill.errors import ConfigError, FormatError, VersionError
 from tokenmill.tokens.special import CONFIG_NAME, GENERATION_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -224,10 +226,22 @@ def _check_entries(grown: Tokenizer, ids: Mapping[str, int], pieces: Mapping[int
 def _build_warnings(
     old: Tokenizer, grown: Tokenizer, new: NewTokens, known: Mapping[str, int]
 ) -> tuple[str, ...]:
-    """Return warnings about listed tokens that were left out, or that may behave unexpectedly."""
+    """Return warnings about listed tokens that were left out, or that may behave unexpectedly.
+
+    Raises:
+        VersionError: the installed ``tokenizers`` would lose the space before a new token.
+    """
     counts = Counter((*new.tokens, *new.special_tokens))
     ordinary = [text for text in dict.fromkeys(new.tokens) if text not in known]
     special = [text for text, is_special in new.is_special.items() if is_special and text not in known]
+    respaced = [text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)]
+    if respaced and version("tokenizers").startswith("0.22."):
+        raise VersionError(
+            "with this tokenizer, tokenizers 0.22 does not decode the spaces around new tokens correctly",
+            where="new_tokens",
+            got=show_tokens(respaced),
+            fix=install_hint("tokenizers>=0.23"),
+        )
     tokens_by_warning = {
         "the tokenizer has these tokens already, so they keep their ids and embeddings": [
             text for text in known if text not in new.stop_tokens
@@ -240,9 +254,7 @@ def _build_warnings(
         ],
         "this tokenizer joins a space to the next word, so the space before these words would become a "
         "separate token; write each with a leading space": _find_bare_words(grown, ordinary),
-        "this tokenizer changes the spaces around these tokens": [
-            text for text in ordinary if _round_trip(grown, text) != _round_trip(old, text)
-        ],
+        "this tokenizer changes the spaces around these tokens": respaced,
         "special tokens are trained only where a chat template writes them, and the model's template does "
         "not write these. Ignore this if you have set a chat_template that does; if they occur in your "
         "documents or messages, list them in new_tokens.tokens instead": [

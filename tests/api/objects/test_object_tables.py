@@ -11,6 +11,7 @@ import pytest
 import tokenmill
 from tokenmill import storage
 from tokenmill.api.objects.arguments import store_input, store_tasks
+from tokenmill.api.objects.json_rows import describe_rows
 from tokenmill.api.objects.store import open_store
 from tokenmill.api.output_file import write_output_file
 from tokenmill.data.chat_rows import read_chat_rows
@@ -237,3 +238,9 @@ def test_unsupported_objects_are_rejected_without_leaking_their_content(options,
         tokenmill.run("small.yaml", "run", **options)
     assert "secret" not in str(caught.value)
     assert not Path("run").exists()
+
+
+def test_infinity_in_a_list_of_dicts_is_not_stored_as_a_missing_value(tmp_path):
+    rows = [{"plain": [-np.inf, np.nan], "narrow": np.float32("inf")}]
+    describe_rows(lambda: rows, "data", "rows").write(tmp_path / "rows.jsonl")
+    assert json.loads((tmp_path / "rows.jsonl").read_text()) == {"plain": ["-inf", None], "narrow": "inf"}

@@ -307,3 +307,11 @@ def test_invalid_pii_options_are_rejected(options, message):
 def test_phone_regions_without_phones_enabled_logs_a_warning(caplog):
     Pii(PiiConfig(version=3, phone_regions=("DE",)))
     assert "phones: true" in caplog.text
+
+
+@pytest.mark.parametrize("escape", [r"\n", r"\u00a0"])
+@pytest.mark.parametrize("value", ["93.184.216.34", "4539148803436467", "415-736-2996"])
+def test_value_directly_after_an_escape_is_replaced_in_cut_off_json_and_in_code(escape, value):
+    cut_off = '{"log": "12:00:01 card or phone:' + escape
+    for frame in (cut_off + "#", f'```\n{cut_off}#"}}\n```'):
+        assert cleaned(frame.replace("#", value)) == frame

@@ -127,3 +127,7 @@ def test_a_short_password_is_replaced_in_every_string_that_equals_it(version, se
     document = Document("a.py", frame.format("tr0ub4dor7", "tr0ub4dor7"))
     Secrets(SecretsConfig(version=version, action="replace", replacement="#")).judge(document)
     assert document.text == frame.format("#", second)
+
+
+def test_token_directly_after_an_escape_is_replaced():
+    assert redact("a.py", f'log = "used\\nhf_{VALUE}{VALUE[:14]}"') == 'log = "used\\nREDACTED"'

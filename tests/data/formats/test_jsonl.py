@@ -212,3 +212,12 @@ def test_broken_json_record_does_not_lose_following_records_that_lack_a_separato
     data = b'[{"text": oops}' + b'{"text": "a",}' * 50 + b"]"
     values = [value for _, value in values_in(iter([data]), 10_000, lambda *fault: faults.append(fault))]
     assert (values, len(faults)) == ([{"text": "a"}] * 50, 1)
+
+
+def test_infinity_is_not_read_as_a_missing_value(
+    tmp_path: Path, whole: Callable[..., tuple[Piece, ...]]
+) -> None:
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(b'{"text": "a", "scores": [Infinity, -Infinity, NaN]}\n')
+    [document] = read_documents(whole(path), None, Account())
+    assert document.metadata["scores"] == ["inf", "-inf", None]

@@ -6,6 +6,7 @@ Equal rows give the same bytes, and so the same digest, in every process.
 import datetime
 import decimal
 import hashlib
+import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -51,11 +52,33 @@ def _encode_rows(rows: Iterable[Any], where: str) -> Iterator[bytes]:
         if not isinstance(row, Mapping):
             raise InputError("a row is not a dict", where=f"{where}, row {index}", got=name_type(row))
         try:
-            yield orjson.dumps(dict(row), _to_json, _JSON_OPTIONS)
+            yield _encode_row(dict(row))
         except orjson.JSONEncodeError:
             raise _unstorable_row_error(row, f"{where}, row {index}") from None
     if index < 0:
         raise build_empty_error(where)
+
+
+def _encode_row(row: dict[Any, Any]) -> bytes:
+    line = orjson.dumps(row, _to_json, _JSON_OPTIONS)
+    if b"null" not in line:  # orjson writes an infinite number as null
+        return line
+    return orjson.dumps(
+        _spell_infinities(row), lambda value: _spell_infinities(_to_json(value)), _JSON_OPTIONS
+    )
+
+
+def _spell_infinities(value: Any) -> Any:
+    """Replace infinite numbers with the strings "inf" and "-inf", as the readers of files do.
+
+    >>> _spell_infinities({"scores": [1.5, -math.inf]})
+    {'scores': [1.5, '-inf']}
+    """
+    if isinstance(value, dict):
+        return {key: _spell_infinities(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_spell_infinities(item) for item in value]
+    return str(value) if isinstance(value, float) and math.isinf(value) else value
 
 
 def _unstorable_row_error(row: Mapping[Any, object], where: str) -> InputError:

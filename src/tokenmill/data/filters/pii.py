@@ -206,20 +206,24 @@ class Pii(Filter, takes_batches=True):
         config = self._config
         text = document.text
         self._document = document
+        unescaped = pii_rules.mask_escapes(text) if config.version > 1 else text
         num_found = 0
         for name, find, replacements in rules:
+            # An escape may be part of an e-mail address, as in jos\u00e9@mail.org.
+            searched = text if name == "emails" else unescaped
             # Skip the placeholders that an earlier pass has inserted.
-            spans = [(start, end) for start, end in find(text) if text[start:end] not in replacements]
+            spans = [(start, end) for start, end in find(searched) if text[start:end] not in replacements]
             if name == "phones" and self._phones and self._phones.has_given_up:
                 return "too_many_numbers"
             if spans and config.version > 1:
-                spans, num_in_code = self._spare_code(name, text, spans)
+                spans, num_in_code = self._spare_code(name, text, searched, spans)
                 if num_in_code and config.in_code == "drop":
                     return "personal_data_in_code"
             if spans:
                 self.tally.event(name, len(spans))
                 num_found += len(spans)
                 text = _replace(text, spans, replacements)
+                unescaped = pii_rules.mask_escapes(text) if config.version > 1 else text
         if 0 <= config.max_found < num_found:
             return "too_much_personal_data"
         document.text = text
@@ -298,10 +302,11 @@ class Pii(Filter, takes_batches=True):
     def _is_wanted(self, address: str) -> bool:
         return not self._config.public_addresses_only or is_public(address)
 
-    def _spare_code(self, name: str, text: str, spans: list[_Span]) -> tuple[list[_Span], int]:
+    def _spare_code(self, name: str, text: str, searched: str, spans: list[_Span]) -> tuple[list[_Span], int]:
         """Return the matches to replace, and how many of them are in code.
 
         A match in code is left out if it is not personal data there, or if ``in_code`` is ``keep``.
+        ``searched`` is the text in which the matches were found, with its escapes masked.
         """
         config = self._config
         # ``borders`` has the start and end offsets of code. An offset after an odd number of them is in code.
@@ -309,12 +314,16 @@ class Pii(Filter, takes_batches=True):
             borders = [0]
         else:
             borders = [border for code in find_code(text) for border in (code.start, code.end)]
+        # An escape may hide a cue, as in "\nTel:". The checks of source files need the escapes.
+        readings = [text] if config.source_code or searched is text else [text, searched]
         in_prose = []
         in_code = []
         for span in spans:
             if not bisect.bisect_right(borders, span[0]) % 2:
                 in_prose.append(span)
-            elif config.in_code != "keep" and self._is_personal_in_code(name, text, span):
+            elif config.in_code != "keep" and any(
+                self._is_personal_in_code(name, reading, span) for reading in readings
+            ):
                 in_code.append(span)
         if in_code and config.source_code and config.in_code == "replace" and config.version > 3:
             in_code = pii_source.spread_over_file(name, text, spans, in_code)

@@ -30,6 +30,8 @@ _TO_USUAL_TOP_LEVEL = lazy_pattern(
     r".*\.(?:com|org|net|edu|gov)\b|[a-z].*\.(?![jt]s|[gx]z)[a-z]{2}(?=\.)", re.I
 )
 _ACCENTED = lazy_pattern("[À-ÖØ-öø-ɏ]")
+_ESCAPE = lazy_pattern(r"\\(?:[nrt]|u[0-9A-Fa-f]{4})")
+_WHITE_SPACE_BY_ESCAPE = {r"\n": " \n", r"\r": " \n", r"\t": " \t"}
 _MAILBOX = lazy_pattern(r"\w(?:[\w.%+-]|(?<=\w)'(?=\w))*\Z")
 _ROLES = lazy_pattern(
     r"git|hg|svn|root|admin|ubuntu|pi|ec2-user|deploy|(?:host|post|web)master|info|support|contact|sales"
@@ -122,6 +124,19 @@ def mask_accents(text: str) -> str:
     sentence and an address.
     """
     return _ACCENTED.sub("x", text) if "@" in text and not text.isascii() else text
+
+
+def mask_escapes(text: str) -> str:
+    r"""Replace the escapes of JSON with white space, so that a value after one does not continue a word.
+
+    The text keeps its length.
+
+    >>> mask_escapes(r"a\n1\u00a02")
+    'a \n1      2'
+    """
+    if "\\" not in text:
+        return text
+    return _ESCAPE.sub(lambda match: _WHITE_SPACE_BY_ESCAPE.get(match[0], " " * len(match[0])), text)
 
 
 def narrow_email(text: str, start: int, end: int) -> Span | None:

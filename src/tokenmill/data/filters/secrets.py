@@ -21,6 +21,7 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.cell_rewriting import judge_cells
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
+from tokenmill.data.filters.pii_rules import mask_escapes
 from tokenmill.data.filters.secret_rules import Found, entropy
 from tokenmill.data.row_text import RowText
 from tokenmill.errors import ConfigError
@@ -206,7 +207,7 @@ def secrets(text: str, min_entropy: float = 3.5) -> Iterator[tuple[int, int, str
     for match, name in _match_formats(text):
         yield match.start(), match.end() if name != "private_key" else _key_end(text, match), name
     if min_entropy:
-        for match in _ASSIGNED.finditer(text):
+        for match in _ASSIGNED.finditer(mask_escapes(text)):
             if entropy(match[1]) >= min_entropy and not _PLACEHOLDER.search(match[1]):
                 yield match.start(1), match.end(1), "assigned_secret"
 
@@ -215,7 +216,7 @@ def _match_formats(text: str) -> Iterator[tuple[re.Match[str], str]]:
     for name, marks, pattern in _FORMATS:
         if not any(mark in text for mark in marks):
             continue
-        for match in pattern.finditer(text):
+        for match in pattern.finditer(mask_escapes(text)):
             yield match, name
 
 

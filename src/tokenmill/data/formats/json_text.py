@@ -1,9 +1,9 @@
 """A lenient JSON parser, which accepts more than RFC 8259 allows.
 
 ``jsonl`` uses it for lines that the strict parser refuses, and for files that are not one value per line. NaN
-and Infinity, which pandas writes for missing numbers, become null. Strings may contain raw line ends and
-tabs. Extra commas, a byte order mark and RFC 7464 separators are skipped. Records may be the items of an
-array with any layout, or be concatenated without line ends.
+becomes null, and Infinity the string "inf", as in the rows of Parquet files. Strings may contain raw line
+ends and tabs. Extra commas, a byte order mark and RFC 7464 separators are skipped. Records may be the items
+of an array with any layout, or be concatenated without line ends.
 """
 
 import codecs
@@ -17,7 +17,8 @@ from tokenmill.data.formats.containers import Blocks
 
 __all__: list[str] = []
 
-_decode = json.JSONDecoder(strict=False, parse_constant=lambda name: None).raw_decode
+_CONSTANTS = {"NaN": None, "Infinity": "inf", "-Infinity": "-inf"}
+_decode = json.JSONDecoder(strict=False, parse_constant=_CONSTANTS.get).raw_decode
 _BETWEEN_VALUES = lazy_pattern("[\\s,\ufeff\x1e]*")
 """Matches white space, commas, byte order marks and RFC 7464 record separators."""
 _BETWEEN_ARRAY_ITEMS = lazy_pattern("[\\s,\\[\\]\ufeff\x1e]*")

@@ -27,7 +27,9 @@ _MIN_GRAMS = 6
 _MIN_SHARE = 0.7
 """A string is a quotation if at least this share of its n-grams occurs in the removed documents."""
 _MIN_ID_CHARACTERS = 12
-"""Shorter ids are not searched for, because they could match any word or number in a message."""
+"""A shorter id could match any word or number, so it counts only where a message calls it a document."""
+_BEFORE_ID = re.compile(r"""\bdocument(?:s up to)? ['"]?""")
+_AFTER_ID = re.compile(r"""[\s'":,;)]|\.?$""")
 _TOKENS = (
     re.compile(r"""[^\s'"]+"""),
     re.compile(r"""[^\s'"`()<>\[\]{}=,]+"""),
@@ -53,12 +55,22 @@ def _list_possible_names(text: str) -> Iterator[str]:
             yield from (name[:end] for end in possible_ends[: _MAX_CLOSING_IN_NAME + 1])
 
 
+def _list_short_ids(text: str) -> Iterator[str]:
+    """Yield "document ID" for each short id that may follow the word "document" in a message."""
+    for mention in _BEFORE_ID.finditer(text):
+        start = mention.end()
+        for end in range(start + 1, min(start + _MIN_ID_CHARACTERS, len(text) + 1)):
+            if _AFTER_ID.match(text, end):
+                yield f"document {text[start:end]}"
+
+
 def describe_traces(entries: Mapping[str, Any], hits: Sequence[DocumentHit]) -> dict[str, Any]:
     """Return the JSON values from which a ``Traces`` object is built.
 
     These are the removal request's entries, and the URLs, ids and hashed n-grams of the matching documents.
     """
     names = {name for hit in hits for name in (hit.url, hit.id) if len(name) >= _MIN_ID_CHARACTERS}
+    names |= {f"document {hit.id}" for hit in hits if 0 < len(hit.id) < _MIN_ID_CHARACTERS}
     grams = np.unique(np.concatenate([np.zeros(0, np.uint64), *(hit.grams for hit in hits)]))
     # A figure shows a sample document under its URL, or else under its id.
     titles = {hit.url or hit.id for hit in hits} - {""}
@@ -95,7 +107,7 @@ class Traces:
                 return True
             if name.startswith(("http://", "https://")) and self._rules.match_url(name):
                 return True
-        return False
+        return not self._names.isdisjoint(_list_short_ids(text))
 
     def purge_figures(self, figures: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
         """Return figures without the samples and rows of removed documents."""
@@ -157,7 +169,11 @@ class Traces:
 
     def _purge_value(self, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: self._purge_value(item) for key, item in value.items()}
+            purged = {key: self._purge_value(item) for key, item in value.items()}
+            # The record of a ``DocumentFault`` has the id without the word "document".
+            if {"block", "name", "detail"} <= value.keys() and self.is_named(f"document {value['name']}"):
+                purged.update(name=REPLACEMENT, detail=REPLACEMENT)
+            return purged
         if isinstance(value, list):
             return list(map(self._purge_value, value))
         if not isinstance(value, str):

@@ -41,7 +41,7 @@ def office_extractor(options: frozenset[str]) -> Callable[[bytes], str]:
         MissingExtraError: a library is not installed. Raised later, this would look like a damaged file.
         VersionError: the internals of oxmsg have changed, which would also look like a damaged file.
     """
-    for library in ("anydoc", "oxmsg", "compressed_rtf", "openpyxl"):
+    for library in ("anydoc", "oxmsg", "compressed_rtf", "openpyxl", "olefile"):
         optional(library, "reading office documents and e-mail")
     for name in _OXMSG_INTERNALS:
         require_internal(f"oxmsg.{name}", "reading Outlook messages")

@@ -13,6 +13,7 @@ from html import escape
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.cells import read_sparse_sheets
+from tokenmill.data.extraction.office.hidden_cells import unhide_cells
 from tokenmill.data.extraction.office.markup import write_html
 from tokenmill.data.extraction.office.package import check_package
 from tokenmill.data.extraction.office.prepare import prepare_package, prepare_rtf
@@ -61,6 +62,8 @@ def convert_document(data: bytes, max_bytes: int, *, marks_all: bool = True) -> 
     if kind == "rtf":
         _check_rtf(data)
         data = prepare_rtf(data)
+    if kind == "xlsx" and data.startswith(OLE_SIGNATURE):  # anydoc gives this kind to .xls files too
+        data = unhide_cells(data)
     try:
         # A password hides the format of a Microsoft Office file. The reader for any Office format reports the
         # encryption, so try the one for docx.

@@ -34,6 +34,11 @@ _WORD_STYLE = lazy_pattern(
     rb'w:styleId="([^"<>]*)"[^<>]*>(?:\s*<(?!/?w:style\b)[^<>]*>){0,40}?\s*<w:vertAlign w:val="superscript"'
 )
 """Captures the ID of a Word style that makes text a superscript."""
+_WORD_DERIVED_STYLE = lazy_pattern(
+    rb'w:styleId="([^"<>]*)"[^<>]*>(?:\s*<(?!/?w:style\b)[^<>]*>){0,40}?\s*<w:basedOn w:val="([^"<>]*)" ?/>'
+    rb"(?:\s*<(?!/?w:style\b|w:vertAlign)[^<>]*>){0,40}\s*</w:style>"
+)
+"""Captures the IDs of a Word style without its own ``vertAlign``, and of the style that it is based on."""
 _WORD_RUN = (
     rb'(<w:rStyle w:val="(?:%s)" ?/>(?:\s*<w:(?!vertAlign)[^<>]*/>){0,15}\s*</w:rPr>\s*<w:t\b[^<>]*>)'
     rb"(?<!/>)([^<]+)"
@@ -175,7 +180,12 @@ def _list_extra_superscript_patterns(archive: zipfile.ZipFile) -> list[re.Patter
     """Return the patterns for superscripts from a Word file's character styles or in a workbook's cells."""
     if "word/styles.xml" not in archive.namelist():
         return [_RAISED_IN_CELL]
-    styles = _WORD_STYLE.findall(archive.read("word/styles.xml"))
+    xml = archive.read("word/styles.xml")
+    styles = _WORD_STYLE.findall(xml)
+    base_by_style = dict(_WORD_DERIVED_STYLE.findall(xml))
+    # The list grows during the loop, so a style may inherit its superscript through several others.
+    for style in styles:
+        styles += [name for name, base in base_by_style.items() if base == style and name not in styles]
     return [re.compile(_WORD_RUN % b"|".join(map(re.escape, styles)))] if styles else []
 
 
