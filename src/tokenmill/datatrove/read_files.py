@@ -27,7 +27,7 @@ def list_read_files(executor: Any) -> dict[str, LocalFiles]:
         outputs += [getattr(writer, "output_folder", None) for writer in writers]
     written = tuple(f"{folder.path}/" for folder in outputs if _is_local(folder))
 
-    files_by_reader = {}
+    files_by_reader: dict[str, LocalFiles] = {}
     for step in executor.pipeline:
         folder = getattr(step, "data_folder", None)
         if folder is None or not hasattr(step, "glob_pattern"):

@@ -6,9 +6,10 @@ a plan in which it could store a version for each file.
 
 import contextlib
 import hashlib
+import itertools
 import os
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 __all__: list[str] = []
@@ -92,19 +93,16 @@ def list_folder(folder: str) -> LocalFiles:
 
 def has_few_files(folder: str) -> bool:
     """Return whether a folder has at most ``MAX_HASHED_FILES`` visible entries, without listing more."""
-    num_entries = 0
-    waiting = [folder]
-    while waiting:
-        with contextlib.suppress(OSError), os.scandir(waiting.pop()) as entries:
-            for entry in entries:
-                if entry.name.startswith("."):
-                    continue
-                num_entries += 1
-                if num_entries > MAX_HASHED_FILES:
-                    return False
-                if entry.is_dir(follow_symlinks=False):
-                    waiting.append(entry.path)
-    return True
+    return len(list(itertools.islice(_walk_entries(folder), MAX_HASHED_FILES + 1))) <= MAX_HASHED_FILES
+
+
+def _walk_entries(folder: str) -> Iterator[os.DirEntry[str]]:
+    """Yield the visible entries below a folder. ``os.walk`` would first read each folder whole."""
+    with contextlib.suppress(OSError), os.scandir(folder) as entries:
+        for entry in (entry for entry in entries if not entry.name.startswith(".")):
+            yield entry
+            if entry.is_dir(follow_symlinks=False):
+                yield from _walk_entries(entry.path)
 
 
 def _digest(values: object) -> str:
