@@ -143,7 +143,7 @@ def test_run_at_best_may_resolve_to_a_step_before_the_branch_point():
     assert f"run@{best}" in expand_all("run@all")
 
 
-def test_branch_fails_if_it_does_not_beat_a_best_step_whose_weights_are_gone():
+def test_branch_fails_if_the_weights_of_its_best_step_are_gone():
     best = find_lowest_loss(overfit("sft"))
     longer = "resume run --set train.num_steps=9 --set train.keep_best=true"
     assert f"no later step is better than step {best}" in command(longer, code=1)

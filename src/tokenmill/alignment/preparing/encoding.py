@@ -24,7 +24,7 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.tokens.chat.named_columns import SHADOWED_COUNTER
+from tokenmill.tokens.chat.named_columns import SHADOWED_COUNTER, NamedColumns
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -137,8 +137,7 @@ def encode_rows(
             break
         try:
             with named_columns.reading(raw_row, location) as row:
-                if named_columns.has_shadowed_fallback(raw_row):
-                    task.counters.add(SHADOWED_COUNTER)
+                _count_shadowed(task, named_columns, raw_row)
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 examples = encode(_without_learned_label(config, row))
                 question = find_question(config, row, location, is_given=is_given)
@@ -157,6 +156,11 @@ def encode_rows(
     report_notes(task, "Not used in the rows", encoder.unused)
     report_notes(task, "Notes on the rows", encoder.notes)
     _report(task, config.kind, counts, first_errors)
+
+
+def _count_shadowed(task: Task, named_columns: NamedColumns, row: Row) -> None:
+    if named_columns.has_shadowed_fallback(row):
+        task.counters.add(SHADOWED_COUNTER)
 
 
 def _truncate(
