@@ -441,7 +441,12 @@ def test_resume_suggests_the_interrupted_runs_output_flags_and_writes_only_with_
     invoke(f"resume a {flags}")
     assert load("out.jsonl") == rows
 
-    # An existing output file is not overwritten.
+    # The run replaces its own unchanged file, but not one that it would read.
+    invoke(f"resume a {flags}")
+    assert load("out.jsonl") == rows
+    assert "as an input" in invoke(f"run dedup --data out.jsonl --run-dir a {flags}", code=1)
+
+    # An edited output file is not overwritten.
     file.write_text("edited")
     assert f"tokenmill resume a {flags}" in invoke("resume a")
     assert "already exists" in invoke(f"resume a {flags}", code=1)

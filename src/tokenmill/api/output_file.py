@@ -30,9 +30,10 @@ from tokenmill.data.formats.column_types import FIXED
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import has_rows, read_column_names
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
-from tokenmill.run_folder.output_files import record_output_file
+from tokenmill.run_folder.output_files import is_own_documents, record_documents, record_output_file
 from tokenmill.run_folder.quota.intermediates import releases
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.paths import is_description
@@ -56,8 +57,13 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
     where = f"--output {shlex.quote(path)}"
     _check_documents(recipe, run_dir, path, where)
     check_table_file(path, "--output")
-    if storage.exists(path):
-        raise ConfigError("the file already exists", where=where, fix="delete it, or choose another name")
+    _refuse_other_data(run_dir, path)
+    if storage.exists(path) and _is_input(recipe, path):
+        raise ConfigError(
+            "the file already exists, and the run would read it as an input",
+            where=where,
+            fix="delete it, or choose another name",
+        )
     if is_detached:
         fix = (
             f"omit --output for now; later, repeat the command with {where} "
@@ -68,6 +74,24 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
             where=where,
             fix=fix,
         )
+
+
+def _refuse_other_data(run_dir: str, path: str) -> None:
+    """Raise ConfigError if ``path`` exists, unless it is the run's own unchanged output."""
+    if storage.exists(path) and not is_own_documents(run_dir, storage.absolute(path)):
+        raise ConfigError(
+            "the file already exists",
+            where=f"--output {shlex.quote(path)}",
+            expected="a new file, or one that this run has written and that is unchanged",
+            fix="delete it, or choose another name",
+        )
+
+
+def _is_input(recipe: Recipe, path: str) -> bool:
+    """Return whether a file is among the files of a recipe's inputs."""
+    url = storage.absolute(path)
+    input_paths = [input_path for paths in recipe.inputs.values() for input_path in paths]
+    return any(file.url == url for input_path in input_paths for file in list_input(input_path))
 
 
 def check_table_file(path: str, option: str) -> None:
@@ -126,13 +150,18 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
 
     Returns the number of documents, and notes for the user.
     """
+
+    def prepare_replacing(sha256: str) -> None:
+        _refuse_other_data(run_dir, path)  # the user may have made or edited the file during the run
+        record_documents(run_dir, sha256)
+
     record_output_file(run_dir, path)
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
     has_own_columns = keeps_columns or file_format in SHEET_FORMATS
     if has_own_columns and next(read_pieces(pieces, ReaderConfig(duplicate_ids="ignore")), None) is None:
         empty_table = EmptyTable(_read_input_columns(run_dir))
-        return write_table(path, lambda: [empty_table])
+        return write_table(path, lambda: [empty_table], before_renaming=prepare_replacing)
 
     def list_shards() -> Iterator[TableShard]:
         for part in _cut_pieces(pieces):
@@ -143,7 +172,7 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
 
     num_bytes = sum(piece.num_bytes for piece in pieces)
     num_workers = min(count_cores(), _MAX_WORKERS) if num_bytes >= _MIN_PARALLEL_BYTES else 1
-    return write_table(path, list_shards, num_workers=num_workers)
+    return write_table(path, list_shards, num_workers=num_workers, before_renaming=prepare_replacing)
 
 
 def _read_input_columns(run_dir: str) -> list[str]:

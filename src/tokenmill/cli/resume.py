@@ -202,13 +202,12 @@ def _write_output(run: RecipeRun, output: Output) -> None:
     if request := run.output_request:
         write_documents(run.run_dir, request.path, output, keeps_columns=request.keeps_columns)
         return
-    # The earlier file is not written unless asked for: the run may be a copy, and a script that repeats `run`
-    # needs a new file.
+    # The earlier file is not written unless asked for, since the run may be a copy.
     if earlier := read_output_request(run.run_dir):
         command = shlex.join(["tokenmill", "resume", run.run_dir, *earlier.words()])
         print_warning(
             f"warning: without --output, `resume` does not write {earlier.path}. "
-            f"To write it, run this command (choose another file name if the file exists): {command}"
+            f"To write it, run this command: {command}"
         )
 
 

@@ -1,9 +1,10 @@
 """Track the files that commands write outside the run folder with ``--output``.
 
-The run keeps two kinds of records::
+The run keeps three kinds of records::
 
     output_files/DIGEST.path      holds the absolute path or URL of an output file
-    output_files/SHA256.content   an empty file, named after the hash of an output file's content
+    output_files/SHA256.content   an empty file, named after the hash of a table of evaluated items
+    output_files/SHA256.documents an empty file, named after the hash of a table of documents
 
 ``tokenmill remove`` cannot edit those files, so it lists their paths for the user. Each path has its own
 record, so commands that write different files never write the same record. A command uses the content hashes
@@ -48,3 +49,16 @@ def is_recorded_content(run_url: str, url: str) -> bool:
     name = f"{storage.sha256_of(url)}.content"
     runs = list_nearby_runs([storage.absolute(run_url)])
     return any(storage.exists(storage.join(run, _FOLDER, name)) for run in runs)
+
+
+def record_documents(run_url: str, sha256: str) -> None:
+    """Record the content hash of a table of the run's documents, which only this run may replace."""
+    storage.write_atomic(storage.join(storage.absolute(run_url), _FOLDER, f"{sha256}.documents"), b"")
+
+
+def is_own_documents(run_url: str, url: str) -> bool:
+    """Return whether the run has written a table of documents to ``url``, and that file is unchanged."""
+    run_url = storage.absolute(run_url)
+    if url not in list_output_files(run_url):
+        return False
+    return storage.exists(storage.join(run_url, _FOLDER, f"{storage.sha256_of(url)}.documents"))
