@@ -348,6 +348,10 @@ def test_default_minhash_bands_and_rows_agree_with_datasketch_for_their_threshol
     assert match_probability(threshold, CONFIG) == pytest.approx(1 - (1 - 1 / 14) ** 14)
 
 
+def test_threshold_near_one_gets_a_single_band() -> None:
+    assert bands_and_rows(SignaturesConfig(threshold=0.99)) == (1, 112)
+
+
 @pytest.mark.not_quick
 @pytest.mark.parametrize("threshold", [0.5, 0.7, 0.9])
 @pytest.mark.parametrize("weight", [0.1, 0.5, 0.9])

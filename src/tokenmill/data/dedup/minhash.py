@@ -288,7 +288,10 @@ def bands_and_rows(config: SignaturesConfig) -> tuple[int, int]:
     datasketch = optional("datasketch", "the choice of bands and rows for a threshold")
     weights = (config.false_positive_weight, 1 - config.false_positive_weight)
     num_hashes = config.num_bands * config.rows_per_band
-    lsh = datasketch.MinHashLSH(threshold=config.threshold, num_perm=num_hashes, weights=weights)
+    try:
+        lsh = datasketch.MinHashLSH(threshold=config.threshold, num_perm=num_hashes, weights=weights)
+    except ValueError:  # a single band is best, as for a threshold of 0.99, and datasketch's index needs two
+        return 1, num_hashes
     return int(lsh.b), int(lsh.r)
 
 
