@@ -13,7 +13,7 @@ from typing import Any
 from tokenmill.api.options import print_warning
 from tokenmill.datatrove.ranks import list_ranks
 from tokenmill.errors import ConfigError, InputChangedError
-from tokenmill.storage.fingerprints import Fingerprint, LocalFiles
+from tokenmill.storage.fingerprints import FilesFingerprint, LocalFiles
 
 __all__: list[str] = []
 
@@ -39,7 +39,7 @@ class RankCompletions:
         self._path = self._folder.resolve_paths("completions")
         self._digest = digest
         self._inputs = inputs
-        self._recorded_inputs: dict[str, Fingerprint] = {}
+        self._recorded_inputs: dict[str, FilesFingerprint] = {}
         ranks = list_ranks(executor)
         self.remaining: list[int] = executor.get_incomplete_ranks(ranks)
         self._num_skipped = len(ranks) - len(self.remaining)
@@ -49,7 +49,9 @@ class RankCompletions:
             return
         record = self._read_json(_FILE)
         self._recorded_digests = record.get("pipelines", [])
-        self._recorded_inputs = {name: Fingerprint(*row) for name, row in record.get("inputs", {}).items()}
+        self._recorded_inputs = {
+            name: FilesFingerprint(*row) for name, row in record.get("inputs", {}).items()
+        }
         earlier_world_size = self._read_json("executor.json").get("world_size", executor.world_size)
         if earlier_world_size != executor.world_size:
             raise ConfigError(

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 from tokenmill.storage.fingerprints import (
     MAX_HASHED_BYTES,
-    Fingerprint,
+    FilesFingerprint,
     LocalFiles,
     has_few_files,
     list_folder,
@@ -63,14 +63,14 @@ class FileVersion(NamedTuple):
     use: Literal["read", "changed", "created"] = "read"
     is_shared: bool = False
     folder: Sequence[str] = ()
-    """For a folder, the ``Fingerprint`` of its files."""
+    """For a folder, the ``FilesFingerprint`` of its files."""
 
     def compare(self) -> Comparison:
         """Compare the file's current content with this version, as far as that is possible."""
         if self.folder:
             files = list_folder(self.path)
             # Users delete or empty a folder to free disk space, and some folders exist only on the nodes.
-            return files.compare(Fingerprint(*self.folder)) if files.statuses else "same"
+            return files.compare(FilesFingerprint(*self.folder)) if files.statuses else "same"
         stamp = _read_stamp(self.path)
         if stamp is None:
             return "deleted"

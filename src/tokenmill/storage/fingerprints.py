@@ -19,7 +19,7 @@ MAX_HASHED_FILES = 1000
 """The content of more bytes or files than this gets no digest."""
 
 
-class Fingerprint(NamedTuple):
+class FilesFingerprint(NamedTuple):
     """The digests of a set of files. Runs store it as a list, so new fields go at the end."""
 
     sizes: str
@@ -47,15 +47,15 @@ class LocalFiles:
             name: status for name, status in statuses.items() if stat.S_ISREG(status.st_mode)
         }
 
-    def take_fingerprint(self, *, with_content: bool = True) -> Fingerprint:
+    def take_fingerprint(self, *, with_content: bool = True) -> FilesFingerprint:
         """Return the digests of the files."""
-        return Fingerprint(
+        return FilesFingerprint(
             sizes=_digest([(name, status.st_size) for name, status in self.statuses.items()]),
             times=_digest([status.st_mtime_ns for status in self.statuses.values()]),
             content=self._digest_content() if with_content else "",
         )
 
-    def compare(self, recorded: Fingerprint) -> Literal["same", "changed", "unknown"]:
+    def compare(self, recorded: FilesFingerprint) -> Literal["same", "changed", "unknown"]:
         """Compare the files with an earlier fingerprint. Large files with new times are "unknown"."""
         current = self.take_fingerprint(with_content=False)
         if current.sizes != recorded.sizes:

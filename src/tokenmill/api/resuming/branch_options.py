@@ -7,7 +7,7 @@ __all__: list[str] = []
 
 @dataclass(frozen=True, kw_only=True)
 class BranchOptions:
-    """What a command allows when it chooses the checkpoint of a changed training job."""
+    """Options of a command that chooses the checkpoint of a changed training job."""
 
     is_dry_run: bool = False
     """Whether to ask no question, and to protect no checkpoint from deletion."""
