@@ -239,7 +239,7 @@ def load_run(
     command = describe_command(recipe, [*full_overrides, *size_overrides])
     if not manner.keep_old_inputs:
         refuse_outdated_checkpoints(parse_overrides(command.overrides), run_dir)
-    loaded, recipe = load_for_run(recipe, command.overrides, run_dir)
+    loaded, recipe = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=manner.keep_old_inputs)
     loaded = releasing(loaded) if manner.release else loaded
     for line in describe_conflicts(recipe, full_overrides):
         print(f"warning: {line}", file=sys.stderr)

@@ -5,7 +5,8 @@
 The API uses this module whenever it loads a recipe to run or plan it in a folder. ``RunChoices`` are the
 things besides the command that determine a run's jobs, such as its edition. The recipe carries the choices to
 the driver, which records them. The module ``recipes.begun`` applies several of them. The user gets a warning
-if the run keeps an earlier edition, or continues without robots.txt records.
+if the run keeps an earlier edition. A run that began without the robots.txt records of its crawl continues
+without them only under ``resume`` or ``--keep-old-inputs``.
 """
 
 import contextlib
@@ -15,7 +16,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.inputs.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
@@ -35,11 +36,14 @@ __all__ = ["load_for_run"]
 _log = logging.getLogger("tokenmill.driver")
 
 
-def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Recipe, str]:
+def load_for_run(
+    path: str, overrides: Sequence[str], run_dir: str, *, may_omit_robots: bool = True
+) -> tuple[Recipe, str]:
     """Load the recipe for a run folder, which need not exist yet. Nothing is written.
 
     The first two arguments and the errors are those of ``load_recipe``. An override that the run's edition
-    does not understand is a ``ConfigError``.
+    does not understand is a ``ConfigError``. Without ``may_omit_robots``, it is an ``InputChangedError`` if
+    the crawl has robots.txt records that the run began without.
 
     Returns:
         The recipe, and the file or name that it was loaded from.
@@ -60,7 +64,7 @@ def load_for_run(path: str, overrides: Sequence[str], run_dir: str) -> tuple[Rec
         else:  # run_recipe began the run, which has had a record from the start
             choices = guess_current_choices(url, parsed, run_url)
     with _each_warning_once():
-        recipe = _load_with_choices(url, parsed, run_url, choices)
+        recipe = _load_with_choices(url, parsed, run_url, choices, may_omit_robots=may_omit_robots)
     _refuse_own_result(recipe, run_url)
     if record.earlier_jobs:
         _report_earlier_jobs(recipe, run_url)
@@ -99,7 +103,12 @@ def _report_earlier_edition(recipe: Recipe) -> None:
 
 
 def _load_with_choices(
-    url: str, overrides: Sequence[yaml_values.Override], run_url: str, choices: RunChoices
+    url: str,
+    overrides: Sequence[yaml_values.Override],
+    run_url: str,
+    choices: RunChoices,
+    *,
+    may_omit_robots: bool,
 ) -> Recipe:
     """Load a recipe in the run's edition, and apply the run's other recorded choices."""
     pinned = pin_read_checkpoints(overrides, run_url)
@@ -125,12 +134,25 @@ def _load_with_choices(
             for node in lay_out(recipe_without_robots, run_url).values()
         ):
             recipe = recipe_without_robots
-            _log.warning(
-                "this run began without the robots.txt records of its crawl, and continues without them, so "
-                "that its extraction is not repeated. To use them, choose another --run-dir, or name them "
-                "with --robots-txt PATH"
-            )
+            _report_omitted_robots(run_url, is_accepted=may_omit_robots)
     return begun.keep_trainings(recipe, choices.trainings, run_url)
+
+
+def _report_omitted_robots(run_url: str, *, is_accepted: bool) -> None:
+    """Raise InputChangedError for a run that lacks its crawl's robots.txt records, or warn if accepted."""
+    what = "this run began without the robots.txt records of its crawl"
+    remedy = "choose another --run-dir, or name the records with --robots-txt PATH"
+    if not is_accepted:
+        raise InputChangedError(
+            f"{what}, so it keeps the pages that they exclude",
+            where=run_url,
+            fix=f"to drop these pages, {remedy}; to keep them, add --keep-old-inputs",
+        )
+    _log.warning(
+        "%s. `resume` and --keep-old-inputs continue without them, and `run` alone refuses. To use them, %s",
+        what,
+        remedy,
+    )
 
 
 def _refuse_own_result(recipe: Recipe, run_url: str) -> None:

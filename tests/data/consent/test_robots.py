@@ -144,16 +144,24 @@ def test_robots_txt_records_of_a_crawl_dump_are_used_and_shown_in_report_and_car
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("has_record", [True, False])
-def test_run_started_without_robots_txt_records_continues_without_them_and_warns(
+def test_run_started_without_robots_txt_records_continues_without_them_only_on_request(
     has_record, dump, tmp_path, caplog
 ):
-    for more in (["inputs.robots_txt=none"], []):
-        output = run("consent", tmp_path / "run", f"inputs.documents={dump}", *more)
-        assert "robots.txt was not consulted for 3 kept documents" in output
+    run("consent", tmp_path / "run", f"inputs.documents={dump}", "inputs.robots_txt=none")
+    assert "began without the robots.txt records" not in caplog.text
+    if not has_record:
+        (tmp_path / "run/run_record.json").unlink()
+    command = ["run", "consent", "--run-dir", tmp_path / "run", "--executor", "local", "--data", dump]
+    refused = invoke(*command)
+    assert refused.exit_code != 0
+    assert "add --keep-old-inputs" in " ".join(refused.output.split())
+
+    for accepted in ([*command, "--keep-old-inputs"], ["resume", tmp_path / "run"]):
+        result = invoke(*accepted)
+        assert result.exit_code == 0, result.output
+        assert "robots.txt was not consulted for 3 kept documents" in " ".join(result.output.split())
         assert len(list(tmp_path.glob("run/jobs/*"))) == 1
-        assert ("began without the robots.txt records" in caplog.text) == (not more)
-        if not has_record:
-            (tmp_path / "run/run_record.json").unlink()
+    assert "began without the robots.txt records" in caplog.text
     assert "robots.txt was not consulted" in (tmp_path / "run/report.html").read_text()
 
 
