@@ -155,14 +155,24 @@ def test_openai_batch_input_gives_a_response_or_error_for_each_line(task_of: Mak
         assert word in result["error"]["message"]
 
 
-def test_responses_api_result_shows_the_sampling_options_of_the_engine(task_of: MakeTask) -> None:
+@pytest.mark.parametrize(
+    ("extra_body", "expected"),
+    [(None, (0.5, 0.9)), ({}, (None, 0.9)), ({"temperature": 0.2, "top_p": None}, (0.2, None))],
+    ids=["engine", "server", "extra_body"],
+)
+def test_responses_api_result_shows_the_sampling_options_that_were_used(
+    task_of: MakeTask, extra_body: dict[str, Any] | None, expected: tuple[float | None, ...]
+) -> None:
     config = BatchConfig(format="openai", sampling=SamplingConfig(temperature=0.5))
+    if extra_body is not None:
+        endpoint = EndpointConfig(base_url="http://127.0.0.1:1/v1", model="m", extra_body=extra_body)
+        config = BatchConfig(format="openai", endpoint=endpoint)
     [row] = read_rows(config, task_of([line("a", "/v1/responses", input="hi", top_p=0.9)]), Account())
     choice = {"index": 0, "message": {"role": "assistant", "content": "ho"}, "finish_reason": "stop"}
     usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
     answer = {"response": {"model": "m", "created": 0, "choices": [choice], "usage": usage}}
     body = json.loads(result_line(row, answer, config))["response"]["body"]
-    assert (body["temperature"], body["top_p"]) == (0.5, 0.9)
+    assert (body["temperature"], body["top_p"]) == expected
 
 
 def test_responses_api_batch_lines_are_answered_like_chat_completions(task_of: MakeTask) -> None:

@@ -28,7 +28,7 @@ from tokenmill.inference.api.responses import ResponsesRequest, build_response
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.table import NO_TEXT, returns_table
 from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
-from tokenmill.inference.endpoint.fields import cut_at_stop
+from tokenmill.inference.endpoint.fields import add_extra_body, cut_at_stop
 from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["Answer", "BatchRequest", "answer_text"]
@@ -256,6 +256,15 @@ def with_answer(document: Document, answer: Answer, config: BatchConfig) -> Docu
     return answered
 
 
+def _find_used_sampling(request: Mapping[str, Any], config: BatchConfig) -> dict[str, float | None]:
+    """Return the temperature and top-p of a line's answer, with None for a value that a server chose."""
+    if config.endpoint is None:
+        used = {"temperature": config.sampling.temperature, "top_p": config.sampling.top_p, **request}
+    else:
+        used = add_extra_body(request, config.endpoint.extra_body or {})
+    return {name: used.get(name) for name in ("temperature", "top_p")}
+
+
 def result_line(row: BatchRow, answer: Answer, config: BatchConfig) -> bytes:
     """Return the line for one row in the results file of an OpenAI batch."""
     is_answered = "reason" not in answer
@@ -263,9 +272,8 @@ def result_line(row: BatchRow, answer: Answer, config: BatchConfig) -> bytes:
     body = answer.get("response")
     if body is not None and is_answered and row.document.url == _RESPONSES:
         request = without_nulls(row.document.metadata["body"])
-        if config.endpoint is None:  # the response shows the values with which the engine has sampled
-            request = {"temperature": config.sampling.temperature, "top_p": config.sampling.top_p, **request}
         body = build_response(read_body(ResponsesRequest, request), body, name)
+        body |= _find_used_sampling(request, config)
     response = {"status_code": 200, "request_id": name, "body": body}
     error = {"code": answer.get("reason"), "message": answer.get("error")}
     return storage.dump_json(
