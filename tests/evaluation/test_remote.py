@@ -210,10 +210,10 @@ def test_evaluation_needs_exactly_one_model_and_held_out_text_needs_a_checkpoint
 @pytest.mark.parametrize(
     ("defaults", "sampling", "sent"),
     [
-        ({"repetition_penalty": 1.1, "top_k": 20}, {}, (1, None)),
-        ({"top_k": 20}, {"temperature": 0.6}, (1, -1)),
-        ({"top_k": 20}, {"temperature": 0.6, "top_k": 5}, (1, 5)),
-        ({}, {"temperature": 0.6}, (None, None)),
+        ({"repetition_penalty": 1.1, "top_k": 20}, {}, (1, None, None)),
+        ({"top_k": 20}, {"temperature": 0.6}, (1, -1, 0)),
+        ({"top_k": 20}, {"temperature": 0.6, "top_k": 5, "min_p": 0.1}, (1, 5, 0.1)),
+        ({}, {"temperature": 0.6}, (None, None, None)),
     ],
 )
 def test_requests_turn_off_the_sampling_defaults_that_a_server_lists(
@@ -224,4 +224,4 @@ def test_requests_turn_off_the_sampling_defaults_that_a_server_lists(
     config = replace(config, writing=replace(config.writing, sampling=SamplingConfig(**sampling)))
     run(config, remote_task(trained_model, tmp_path, questions(tmp_path)))
     generations = [body for body in server.received if "echo" not in body]
-    assert {(body.get("repetition_penalty"), body.get("top_k")) for body in generations} == {sent}
+    assert {tuple(map(body.get, ("repetition_penalty", "top_k", "min_p"))) for body in generations} == {sent}

@@ -209,18 +209,20 @@ class Endpoint:
         return self._sender.fetch_model_card()
 
     def without_sampling_defaults(self, sampling: SamplingConfig) -> Self:
-        """Return a view of this endpoint whose requests turn off the server's own penalty and top-k.
+        """Return a view of this endpoint whose requests turn off the server's own penalty, top-k and min-p.
 
         vLLM and ``tokenmill serve`` take these from the model's ``generation_config.json``. For any other
-        server the endpoint itself is returned, since hosted APIs reject the two fields.
+        server the endpoint itself is returned, since hosted APIs reject these fields.
         """
         card = self.fetch_model_card() or {}
         if card.get("owned_by") != "vllm" and not card.get("sampling_defaults"):
             return self
-        # Requests state temperature and top_p themselves, and top_k does not change greedy decoding.
+        # Requests state temperature and top_p themselves. top_k and min_p do not change greedy decoding.
         neutral_values = {"repetition_penalty": 1}
         if sampling.temperature and not sampling.top_k:
             neutral_values["top_k"] = -1
+        if sampling.temperature and not sampling.min_p:
+            neutral_values["min_p"] = 0
         return self._with_fields(neutral_values)
 
     def without_trained_prompt(self) -> Self:
