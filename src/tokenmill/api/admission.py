@@ -14,19 +14,20 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placed_site, make_executor, read_placement, site_of
 from tokenmill.api.removal.starting import refuse_changed_runs
 from tokenmill.api.run_secrets import with_secrets
-from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.errors import IdentityError, InputChangedError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import MeasuresAllocation
 from tokenmill.executors.control.changed_requests import list_unchanged_jobs, refuse_replaced_scripts
 from tokenmill.executors.control.driver_lock import refuse_live_driver
 from tokenmill.executors.control.partners import find_partner_refusal
+from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.refusals import LOCAL_GPUS_TAG, RunCheck, RunRequest, check_detach
 from tokenmill.executors.sites.conflicts import refuse_overruled_gpu_type
 from tokenmill.executors.sites.user_settings import with_user_settings
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import lay_out, refuse_foreign, refuse_unwritable_folder
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import excused_jobs, folders_of
@@ -175,6 +176,25 @@ def _check_this_machine(request: RunRequest, executor: Executor, check: RunCheck
             complete = {job.name for job in request.recipe.jobs} - {job.name for job in request.jobs}
             excused = excused_jobs(request.run_url) if is_run(request.run_url) else set()
             recipes.check_packages(request.recipe, finished=complete | excused)
+    if executor.name == "local":
+        with check.collecting():
+            _refuse_stale_modules(request)
+
+
+def _refuse_stale_modules(request: RunRequest) -> None:
+    """Refuse new jobs that this process would run with an outdated import of a user's module.
+
+    Their results would be recorded as those of the edited file. For jobs that the run already has,
+    ``inputs.edits`` decides.
+    """
+    nodes = lay_out(request.recipe, request.run_url)
+    new_jobs = [job for job in request.jobs if not is_job(nodes[job.name].folder.url)]
+    if stale := UserModules().find_stale(new_jobs):
+        raise InputChangedError(
+            "a module was edited after this process imported it, so the jobs would run the old code",
+            where=", ".join(stale),
+            fix="restart the kernel, or use importlib.reload",
+        )
 
 
 def admit_run(recipe: Recipe, run_dir: str, executor: Executor, options: AdmissionOptions) -> None:

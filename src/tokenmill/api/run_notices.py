@@ -59,8 +59,8 @@ def warn_of_stale_modules(recipe: Recipe) -> None:
     """Warn about the recipe's user modules that were edited after this process imported them."""
     for name in UserModules().find_stale(recipe.jobs):
         print(
-            f"warning: the file of the module {name} was edited after this process imported it. The `local` "
-            "executor and load_model still use the OLD code: restart the kernel, or use importlib.reload",
+            f"warning: the file of the module {name} was edited after this process imported it. Before "
+            "you use it in this process, as with load_model, restart the kernel, or use importlib.reload",
             file=sys.stderr,
         )
 
