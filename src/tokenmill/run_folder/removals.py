@@ -219,7 +219,7 @@ def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input:
             error = _missing_removal_error(run_url, other_run)
             if not any(map(_is_half_merged, list_job_folders(run_url))):
                 raise error
-            _log.warning("warning: %s. Once its tokens are merged, %s", error.what, error.fix)
+            _log.warning("warning: %s. It merges its tokens, and then fails. Then %s", error.what, error.fix)
             continue
 
         # Store a copy of each missing record, numbered after the run's own records.

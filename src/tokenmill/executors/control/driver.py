@@ -60,7 +60,12 @@ from tokenmill.run_folder.files.logs import discard_logs_of_deleted_run, upload_
 from tokenmill.run_folder.graph import Node, lay_out, refuse_foreign
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs
-from tokenmill.run_folder.removals import list_input_urls, refuse_unfinished
+from tokenmill.run_folder.removals import (
+    list_earlier_runs,
+    list_input_urls,
+    refuse_missing_removals,
+    refuse_unfinished,
+)
 
 __all__ = ["Driver", "run_recipe"]
 
@@ -150,6 +155,9 @@ def run_recipe(
         for name in nodes.keys() - linked:  # update latest/ for the jobs that step 5 left out
             show_latest(nodes[name].folder.url)
     _raise_failures(driver, run_url, failed_before, detach=detach, is_successor=is_successor)
+    # Step 3 lets a half-done merge finish although a removal is missing, since `remove` needs it finished.
+    if list_earlier_runs(recipe) and not (detach or is_successor):
+        refuse_missing_removals(run_url)
     return driver.statuses()
 
 
