@@ -66,19 +66,18 @@ def run_job(job: dict[str, Any], run_dir: str = "run", **inputs: str) -> Any:
 
 
 @pytest.mark.not_quick
-def test_module_edited_but_not_reloaded_gives_a_warning_or_blocks_a_rerun(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    def is_warned(divisor: int, run_dir: str) -> bool:
+def test_module_edited_but_not_reloaded_is_refused_in_a_new_run_and_in_a_rerun() -> None:
+    def run_with(divisor: int, run_dir: str) -> None:
         Path("my_cell.py").write_text(f"{ENTRY}DIVISOR = {divisor}")
         run_job({"entry": "my_cell.cell_job"}, run_dir)
-        return "my_cell was edited after" in capsys.readouterr().err
 
-    assert (is_warned(1, "a"), is_warned(-1, "b")) == (False, True)
-    with pytest.raises(TokenmillError, match="would run the old code"):
-        is_warned(-1, "a")
+    run_with(1, "a")
+    for run_dir in ("b", "a"):
+        with pytest.raises(TokenmillError, match="would run the old code"):
+            run_with(-1, run_dir)
     importlib.reload(sys.modules["my_cell"])
-    assert not is_warned(-1, "c")
+    run_with(-1, "b")
+    assert [path.read_text() for path in Path("b/jobs").rglob("value*")] == ["-1"]
 
 
 @pytest.mark.not_quick
