@@ -232,6 +232,34 @@ def test_map_follows_an_edited_file_and_is_refused_in_another_working_folder(tmp
 
 
 @pytest.mark.not_quick
+def test_map_refuses_old_results_after_an_edit_of_a_file_that_the_function_names(monkeypatch):
+    Path("map_named_file.py").write_text(
+        "import pathlib\n"
+        "PATH = 'settings.json'\n"
+        "def load(): return pathlib.Path(PATH).read_text()\n"
+        "def read(_):\n"
+        "    open('../progress', 'a').close()\n"
+        "    return load()\n"
+    )
+    monkeypatch.syspath_prepend(Path.cwd())
+    read = __import__("map_named_file").read
+    Path("work").mkdir()
+    monkeypatch.chdir("work")
+
+    def map_after_writing(path, text, **options):
+        Path(path).write_text(text)
+        os.utime(path, (time.time() + 10,) * 2)
+        return tokenmill.map(read, [1], "run", executor="local", **options)
+
+    Path("../progress").touch()
+    assert map_after_writing("settings.json", "1") == ["1"]
+    assert map_after_writing("../progress", "an output") == ["1"]
+    with pytest.raises(InputChangedError, match=r"'settings\.json' has changed"):
+        map_after_writing("settings.json", "2")
+    assert map_after_writing("settings.json", "2", use_new_inputs=True) == ["2"]
+
+
+@pytest.mark.not_quick
 def test_map_of_release_0_8_is_compared_by_the_sizes_that_it_recorded(monkeypatch):
     Path("a").write_text("1")
     assert tokenmill.map(os.path.getsize, ["a"], "run", executor="local") == [1]

@@ -1,6 +1,7 @@
 """A map's results belong to its items, across calls, jobs and versions."""
 
 import functools
+import importlib
 import os
 import re
 import sys
@@ -157,6 +158,7 @@ def test_map_names_what_changed_in_the_function_and_the_suggested_version_keeps_
     assert explain(source.replace("x + A", "x - A"))[1] == "the code of add"
     assert explain(source, k=1)[1] == "the argument k"
     Path("map_base.py").write_text("C = 1")
+    importlib.reload(sys.modules["map_base"])
     name, version = explain(source).groups()
     assert name == "the module map_base.py"
 

@@ -55,6 +55,7 @@ from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
 from tokenmill.mapping.item_files import split_result
+from tokenmill.mapping.named_files import find_named_files
 from tokenmill.mapping.outcomes import build_item_error
 from tokenmill.mapping.records import Codec, RecordKind, failure_record
 from tokenmill.mapping.reuse import UNWANTED, MapJob, list_jobs, read_records
@@ -192,7 +193,9 @@ def load_map(
         function=function,
         items=item_list,
         item_digests=item_digests,
-        surroundings=read_surroundings(task_variables, code.data_files),
+        surroundings=read_surroundings(
+            task_variables, code.data_files, find_named_files(function, code.files)
+        ),
     )
     record = read_record(call.run_url, config.function_digest, call.surroundings)
     call = follow_changes(call, record, options.changes)

@@ -1,8 +1,8 @@
 """Detects changes that may affect a map's results but are not covered by its digests.
 
 These *surroundings* are the working folder, package versions, environment variables, and the data files that
-the user's modules name. ``tokenmill.map`` records them in the run folder, and ``api.map_changes`` compares
-them before results are reused. Many such changes leave the results as they are, so the user decides.
+the function or its modules name. ``tokenmill.map`` records them in the run folder, and ``api.map_changes``
+compares them before results are reused. Many such changes leave the results as they are, so the user decides.
 """
 
 import contextlib
@@ -16,10 +16,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tokenmill import storage
+from tokenmill.executors.frozen.archives import is_private
 from tokenmill.executors.frozen.packages import installed_versions
 from tokenmill.mapping.batches import FORMAT
 from tokenmill.mapping.command_context import NODE_VARIABLE
 from tokenmill.run_folder.secrets import secret_values
+from tokenmill.storage.fingerprints import MAX_HASHED_BYTES
 from tokenmill.storage.names import PICKLES
 
 __all__: list[str] = []
@@ -36,10 +38,12 @@ class Surroundings:
     variables: Mapping[str, int]
     """The checksum of each environment variable that the user's code names."""
     data_files: Mapping[str, str]
-    """The checksum of each data file that the user's modules name."""
+    """The checksum, or else the size and time, of each data file that the function or its modules name."""
 
 
-def read_surroundings(variables: Mapping[str, str], data_files: Sequence[str]) -> Surroundings:
+def read_surroundings(
+    variables: Mapping[str, str], data_files: Sequence[str], named_files: Sequence[str]
+) -> Surroundings:
     """Return the current surroundings, given the values that tasks get for the variables."""
     # Sixteen bits show a change, but do not reveal a secret that has an innocent name.
     public = {name: value for name, value in variables.items() if not secret_values({name: value})}
@@ -47,8 +51,17 @@ def read_surroundings(variables: Mapping[str, str], data_files: Sequence[str]) -
         working_dir=os.getcwd(),
         packages=installed_versions(),
         variables={name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()},
-        data_files={path: storage.sha256_of(path) for path in data_files},
+        data_files={path: _identify_file(path) for path in named_files}
+        | {path: storage.sha256_of(path) for path in data_files},
     )
+
+
+def _identify_file(path: str) -> str:
+    """Return a file's checksum, or its size and time if it is large or may hold a guessable password."""
+    status = os.stat(path)
+    if status.st_size > MAX_HASHED_BYTES or is_private(status):
+        return f"{status.st_size} {status.st_mtime_ns}"
+    return storage.sha256_of(os.path.abspath(path))
 
 
 @dataclass(kw_only=True)

@@ -349,6 +349,26 @@ def test_project_over_the_size_limit_freezes_only_imports_and_notes_what_is_left
     assert "1 more folders may be left out" in note
 
 
+def test_edit_beyond_the_limits_of_the_search_is_doubtful(executions, monkeypatch):
+    monkeypatch.setattr(project_search, "MAX_FOLDERS", 1)
+    executions.run()
+    written_at = os.stat("models/net.py").st_ctime
+    executions.history = replace(executions.history, recorded_at=written_at + 1)
+    assert executions.inspect().list_doubtful_files() == []
+    executions.history = replace(executions.history, recorded_at=written_at - 1)
+    assert executions.inspect().list_doubtful_files() == ["models/net.py"]
+
+
+@pytest.mark.parametrize("code", ["glob.glob('conf/*.yaml')", "open('conf/a.yaml')"])
+def test_added_or_deleted_config_is_doubtful_if_the_script_lists_its_folder(executions, code):
+    write("train.py", code)
+    write("conf/a.yaml")
+    executions.run()
+    os.rename("conf/a.yaml", "conf/b.yaml")
+    expected = ["conf/a.yaml", "conf/b.yaml"] if "glob" in code else []
+    assert executions.inspect().list_doubtful_files() == expected
+
+
 def queue(command):
     """Freeze a command's code, and return a function that runs it as a job would."""
     snapshot = Snapshot([make_job(command)], Site(name="test"))

@@ -32,6 +32,8 @@ class Project:
     """The Python files, by their absolute paths."""
     configs: Mapping[str, int]
     """The size in bytes of each YAML, JSON or similar file, by its absolute path."""
+    left_out: Sequence[str]
+    """The folders that were not searched completely."""
     notes: Sequence[str]
     """A warning for the user if the search's limits have left folders out."""
 
@@ -73,7 +75,12 @@ class ProjectReader:
             files |= new_files
             imported_names = {name for file in new_files.values() for name in _list_imports(file)}
             roots = self.modules.locate_folders(imported_names)
-        return Project(files=files, configs=search.configs, notes=_describe_left_out(search.left_out))
+        return Project(
+            files=files,
+            configs=search.configs,
+            left_out=list(search.left_out),
+            notes=_describe_left_out(search.left_out),
+        )
 
 
 def read_files(paths: Iterable[str]) -> dict[str, SourceFile]:
@@ -112,7 +119,7 @@ def _describe_left_out(left_out: Mapping[str, str]) -> list[str]:
     others = f" and {len(left_out) - 1:,} more folders" if len(left_out) > 1 else ""
     note = (
         f"Python files in {first}{others} may be left out, since {reason}. Unless an import statement leads "
-        "to such a file, it is not frozen, and an edit of it does not count as a change. To cover all files, "
+        "to such a file, it is not frozen, so queued tasks read it in place. To freeze all files, "
         "keep the code in a folder of its own, without data, and install large libraries without --editable"
     )
     return [note]

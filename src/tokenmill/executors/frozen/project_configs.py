@@ -37,6 +37,9 @@ _OUTPUT_WORD = re.compile(
 )
 _WRITES = re.compile(rb"""["'][wax]b?\+?["']|dump|save|write|to_json|to_yaml|\btee\b|\s>""")
 _READS = re.compile(rb"open\(|load|read")
+_LISTS_CONFIGS = re.compile(
+    rb"(glob|listdir|iterdir|scandir)\(.*(conf|\.ya?ml)|conf.*\.(r?glob|iterdir)\(", re.IGNORECASE
+)
 _RECIPE = re.compile(rb"""\bentry"?: *["']?tokenmill\.""")
 
 
@@ -53,6 +56,11 @@ def names_output(name: str) -> bool:
 def is_recipe(data: bytes) -> bool:
     """Return whether a file is a recipe, which tokenmill reads and the script does not."""
     return bool(_RECIPE.search(data))
+
+
+def lists_configs(code: Iterable[bytes]) -> bool:
+    """Return whether some code lists config files, so that a new or deleted one may change its result."""
+    return any(map(_LISTS_CONFIGS.search, code))
 
 
 def _classify_folder(path: str) -> Literal["configs", "outputs", ""]:

@@ -7,10 +7,11 @@ first. A search that reaches a limit then leaves out only data, or code that is 
 
 import contextlib
 import heapq
+import itertools
 import os
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -29,6 +30,8 @@ MAX_SECONDS = 10.0
 """Limits of one search. Only on a slow network file system is the time limit reached first."""
 MAX_DATA_ENTRIES = 1000
 """A subfolder with no Python file among this many entries counts as data, and is not listed further."""
+_MAX_WALK_SECONDS = 30.0
+"""Limit on the search for edits in the folders that a search has left out."""
 _FOLDER_SHARE = 0.4
 """Share of the limits that one folder may use, so that a data folder leaves some for the packages."""
 
@@ -225,6 +228,33 @@ class ProjectSearch:
             return
         self.files |= files
         self._num_bytes = num_bytes
+
+
+def list_newer_files(folders: Iterable[str], since: float) -> list[str]:
+    """Return the code and configs below left-out folders that have changed after the Unix time ``since``.
+
+    Nothing is read, so only time limits this walk. If it runs out, the result ends with the folder reached.
+    """
+    deadline = time.monotonic() + _MAX_WALK_SECONDS
+    newer: list[str] = []
+    tops = (top for top in folders if not _is_foreign(top))
+    for folder, subfolders, names in itertools.chain.from_iterable(map(os.walk, tops)):
+        if time.monotonic() > deadline:
+            return [*newer, folder]
+        visible = [name for name in subfolders if not name.startswith(".")]
+        subfolders[:] = [name for name in visible if not _is_foreign(os.path.join(folder, name))]
+        is_config_folder = any(map(names_config, Path(folder).parts[-2:]))  # such as conf/optimizer
+        suffixes = (".py", *CONFIG_SUFFIXES) if is_config_folder else (".py",)
+        paths = (os.path.join(folder, name) for name in names if name.endswith(suffixes))
+        newer += [path for path in paths if _read_change_time(path) > since]
+    return newer
+
+
+def _read_change_time(path: str) -> float:
+    try:
+        return os.stat(path).st_ctime
+    except OSError:  # a broken link, or a file that was just deleted
+        return 0.0
 
 
 def _is_inside(path: str, folder: str) -> bool:

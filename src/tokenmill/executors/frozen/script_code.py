@@ -31,6 +31,7 @@ from tokenmill.executors.frozen import project_configs
 from tokenmill.executors.frozen.archives import SourceFile, is_private
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.project import ProjectReader, has_only_private_code, read_files
+from tokenmill.executors.frozen.project_search import list_newer_files
 from tokenmill.executors.frozen.script_history import Period, ScriptHistory
 from tokenmill.executors.frozen.scripts import (
     CONFIG_SUFFIXES,
@@ -103,6 +104,7 @@ class ScriptCode:
         project_folders = [self._working_dir, *map(os.path.dirname, self._scripts)]
         project_folders += map(_find_top_folder, self._imported_files)
         project = projects.read(project_folders, dotted_names, takes_private=self._takes_private)
+        self._left_out = project.left_out
         self._unnamed_configs = self._read_unnamed_configs(project.configs)
         self._current_files = {**project.files, **self._imported_files, **self._unnamed_configs, **configs}
 
@@ -128,7 +130,28 @@ class ScriptCode:
 
     def list_doubtful_files(self) -> list[str]:
         """Return the changed files of which it is unknown whether the user or a script has written them."""
-        return sorted(self._relative_path(path) for path in self._edited_paths if self._is_doubtful(path))
+        doubtful = [*filter(self._is_doubtful, self._edited_paths), *self._list_unsearched_edits()]
+        return sorted(set(map(self._relative_path, doubtful + self._list_added_or_deleted_configs())))
+
+    def _list_added_or_deleted_configs(self) -> list[str]:
+        """Return the new and the deleted files of config folders, if the script lists such folders."""
+        code = (file.data for file in self._imported_files.values())
+        if not self.has_project_record or not project_configs.lists_configs(code):
+            return []
+        deleted = [path for path in self._recorded_digests if not os.path.lexists(path)]
+        configs = filter(self._is_unnamed_config, [*self._added_paths, *deleted])
+        return [
+            path for path in configs if not self._is_loose_config(path) and not self._has_changed_in_job(path)
+        ]
+
+    def _list_unsearched_edits(self) -> list[str]:
+        """Return the files beyond the limits of the project search that are newer than the job's record."""
+        if not self.has_project_record:
+            return []
+        newer = list_newer_files(self._left_out, self._history.recorded_at)
+        return [
+            path for path in newer if path not in self._current_files and path not in self._recorded_digests
+        ]
 
     def list_uncertain_files(self) -> list[str]:
         """Return the files that differ from the job's record, but are neither outputs nor certain changes."""
