@@ -65,6 +65,18 @@ def test_map_command_reruns_after_a_script_edit():
         assert run_map("sh 'my script.sh'", "item").stdout == f"{word}\n"
 
 
+def test_map_command_is_refused_after_an_edit_of_a_module_that_its_script_imports():
+    words = (f"{sys.executable} -B a.py {{}}; echo {{}} >>calls", "item")
+    Path("a.py").write_text("import lib")
+    for _ in range(2):  # writing the same content again is no edit
+        Path("lib.py").write_text("print('old')")
+        assert run_map(*words).stdout == "old\n"
+    Path("lib.py").write_text("print('new')")
+    assert "lib.py' has changed" in run_map(*words, code=1).stderr
+    assert run_map("--use-new-inputs", *words).stdout == run_map(*words).stdout == "new\n"
+    assert Path("calls").read_text().split() == ["item", "item"]
+
+
 def test_map_command_runs_only_the_items_whose_file_has_other_content():
     def map_files(*flags):
         return run_map(*flags, "echo {} | tee -a calls >/dev/null; cat {}", "a", "b").stdout

@@ -54,6 +54,8 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.mapping import batches, job
 from tokenmill.mapping.batches import MapConfig
+from tokenmill.mapping.command import ShellCommand
+from tokenmill.mapping.command_context import find_imported_modules
 from tokenmill.mapping.item_files import split_result
 from tokenmill.mapping.named_files import find_named_files
 from tokenmill.mapping.outcomes import build_item_error
@@ -187,6 +189,7 @@ def load_map(
     task_variables, passed_variables = _find_variables(
         find_variable_names(digester.code_objects, code.files), placement
     )
+    modules = find_imported_modules(function) if isinstance(function, ShellCommand) else []
     call = MapCall(
         run_url=storage.absolute(run_dir),
         config=config,
@@ -194,7 +197,7 @@ def load_map(
         items=item_list,
         item_digests=item_digests,
         surroundings=read_surroundings(
-            task_variables, code.data_files, find_named_files(function, code.files)
+            task_variables, [*code.data_files, *modules], find_named_files(function, code.files)
         ),
     )
     record = read_record(call.run_url, config.function_digest, call.surroundings)

@@ -15,6 +15,8 @@ from collections.abc import Collection
 from tokenmill import storage
 from tokenmill.base.environment import variables
 from tokenmill.errors import ConfigError
+from tokenmill.executors.frozen.modules import UserModules
+from tokenmill.executors.frozen.scripts import find_named_files
 from tokenmill.mapping.command import WORD_MARK, ShellCommand
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.run_folder.secrets import secret_values
@@ -87,6 +89,22 @@ def find_edited_scripts(command: ShellCommand) -> list[str]:
     """Return the scripts that were changed or removed since the command was built."""
     scripts = command.scripts.items()
     return [path for path, checksum in scripts if not _is_script(path) or storage.sha256_of(path) != checksum]
+
+
+def find_imported_modules(command: ShellCommand) -> list[str]:
+    """Return the user's Python files that the scripts of a command import or run.
+
+    They belong to the map's surroundings, and so are no part of the command's digest.
+    """
+    if not command.scripts:  # as with --code-version
+        return []
+    words = ["bash", "-c", command.template.script, *command.scripts]
+    files = UserModules().command_files(words, command.folder, with_siblings=False)
+    # ``find_named_files`` lists a Python file only if the command writes it.
+    excluded = {
+        os.path.realpath(path) for path in (*command.scripts, *find_named_files(words, command.folder))
+    }
+    return sorted(path for path in files if os.path.realpath(path) not in excluded)
 
 
 def _list_words(script: str, values: dict[str, str]) -> list[str]:

@@ -1,8 +1,9 @@
 """Detects changes that may affect a map's results but are not covered by its digests.
 
-These *surroundings* are the working folder, package versions, environment variables, and the data files that
-the function or its modules name. ``tokenmill.map`` records them in the run folder, and ``api.map_changes``
-compares them before results are reused. Many such changes leave the results as they are, so the user decides.
+These *surroundings* are the working folder, package versions, environment variables, the data files that
+the function or its modules name, and the modules that a command's scripts import. ``tokenmill.map`` records
+them in the run folder, and ``api.map_changes`` compares them before results are reused. Many such changes
+leave the results as they are, so the user decides.
 """
 
 import contextlib
@@ -38,7 +39,7 @@ class Surroundings:
     variables: Mapping[str, int]
     """The checksum of each environment variable that the user's code names."""
     data_files: Mapping[str, str]
-    """The checksum, or else the size and time, of each data file that the function or its modules name."""
+    """The checksum, or else the size and time, of each named data file and each module of a command."""
 
 
 def read_surroundings(
@@ -76,7 +77,7 @@ class SurroundingsRecord:
     variables: dict[str, list[dict[str, int]]] = field(default_factory=dict)
     """For each job's digest, the checksums of the environment variables at each call that ran items."""
     data_files: dict[str, str] = field(default_factory=dict)
-    """The checksum, at the first call, of each data file that the user's modules name."""
+    """The checksum, at the first call, of each named data file and each module of a command."""
     generation: int = 0
     """Number of times that all items were run again because the surroundings had changed."""
 
@@ -94,10 +95,16 @@ class SurroundingsRecord:
         names = {name for call in calls for name, _ in call.items() ^ now.variables.items()}
         changes += [f"${name} had a different value" for name in sorted(names)]
         for path, checksum in now.data_files.items():
-            # A file that changed before the last result may be a cache that the function writes.
-            if checksum != self.data_files.get(path, checksum) and os.path.getmtime(path) > find_time():
+            if self._has_file_changed(path, checksum, find_time):
                 changes.append(f"the file {path!r} has changed")
         return changes
+
+    def _has_file_changed(self, path: str, checksum: str, find_time: Callable[[], float]) -> bool:
+        is_module = path.endswith(".py")
+        if path not in self.data_files:  # releases up to 0.8 recorded no modules
+            return is_module and os.path.getmtime(path) > find_time()
+        # A data file that changed before the last result may be a cache that the function writes.
+        return checksum != self.data_files[path] and (is_module or os.path.getmtime(path) > find_time())
 
     def _has_other_folder(self, working_dir: str, run_url: str) -> bool:
         """Return whether the map is called from another folder, and its project was not moved or copied."""

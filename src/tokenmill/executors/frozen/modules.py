@@ -95,13 +95,20 @@ class UserModules:
         }
 
     def script_files(self, job: Job, *, with_siblings: bool = True) -> dict[str, SourceFile]:
-        """Return the Python files that the command of a script job runs or imports, by their paths.
+        """Return the Python files that the command of a script job runs or imports, by their paths."""
+        return self.command_files(
+            job.config["command"], job.config["working_dir"], with_siblings=with_siblings
+        )
+
+    def command_files(
+        self, command: Sequence[str], working_dir: str, *, with_siblings: bool
+    ) -> dict[str, SourceFile]:
+        """Return the Python files that a command runs or imports, by their paths.
 
         Each script has its own search path, so two scripts may import different modules of the same name.
         """
-        working_dir = job.config["working_dir"]
         files = {}
-        for folder, name in find_main_modules(job.config["command"], working_dir):
+        for folder, name in find_main_modules(command, working_dir):
             modules = UserModules([folder, *self._path, working_dir])
             names = [name]  # a module that is run with -m
             script_path = os.path.join(folder, name)
