@@ -40,3 +40,20 @@ def test_typed_blocklist_that_meets_no_url_fails_its_job_before_the_next_one_run
     assert [report["totals"]["state"], report["jobs"][0]["state"]] == ["failed", "failed"]
     run("jobs.read.config.reader.url_key=link")
     assert read_states() == ["complete", "complete"]
+
+
+@pytest.mark.not_quick
+def test_folder_whose_documents_are_mostly_unreadable_fails_until_the_loss_is_accepted(tmp_path):
+    (tmp_path / "in").mkdir()
+    for name in ("a.txt", "b.docx", "c.docx", "d.png", "e.dwg"):
+        (tmp_path / "in" / name).write_text("Every basket is weighed at the gate.")
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "documents"}}
+    recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/in"}, "jobs": {"read": job}}
+    (tmp_path / "own.yaml").write_text(json.dumps(recipe))
+
+    def run(*overrides):
+        tokenmill.run(tmp_path / "own.yaml", tmp_path / "run", overrides, executor="local")
+
+    with pytest.raises(InputError, match=r"(?s)half of 3 files.*2 damaged.*read.tolerance.lost_files=true"):
+        run()
+    run("jobs.read.tolerance.lost_files=true")

@@ -5,6 +5,7 @@ failed, and the driver starts no job that depends on it. Its shards are kept, so
 loss repeats no work unless it changes the job's config.
 """
 
+from collections import Counter
 from dataclasses import replace
 
 from tokenmill import storage
@@ -16,20 +17,37 @@ from tokenmill.operations.language_warnings import refuse_lost_languages
 from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
 from tokenmill.storage.names import COMMAND_JSON
 
 __all__: list[str] = []
 
-_SIGNS_OF_LOSS = ("language/documents_in", "/rows_without/", "/unjudged/no_url")
-"""Parts of the names of the counters that the checks need. Other jobs pass without a look at the storage."""
+_SIGNS_OF_LOSS = ("language/documents_in", "/rows_without/", "/unjudged/no_url", LOST_FILES_COUNTER)
+"""Parts of the names of the counters that the checks need. Other jobs pass without reading the storage."""
+_UNREADABLE = (
+    "cpu_limit",
+    "crashed",
+    "cut_off",
+    "damaged",
+    "encrypted",
+    "no_permission",
+    "too_complex",
+    "too_large",
+    "too_long",
+    "too_many_pages",
+    "tracked_changes",
+    "truncated",
+    "unknown_encoding",
+)
+"""Endings of the reasons for skipping a file that should hold text, unlike a scan or an unrelated file."""
 
 
 def find_loss(status: JobStatus) -> InputError | None:
     """Return the error for a complete job that has lost documents, or None.
 
-    Language identification or a misspelled column may have dropped most documents, or the user's blocklist
-    may have had no URL to check. A run without a saved command, such as a pilot, always passes, since it has
-    no flags that could accept a loss.
+    Most files of a folder may have been unreadable, language identification or a misspelled column may have
+    dropped most documents, or the user's blocklist may have had no URL to check. A run without a saved
+    command, such as a pilot, always passes, since it has no flags that could accept a loss.
     """
     if not any(sign in name for name in status.counters for sign in _SIGNS_OF_LOSS):
         return None
@@ -45,12 +63,38 @@ def find_loss(status: JobStatus) -> InputError | None:
         "jobs": [{"name": status.name, "config": folder.job.config, "counters": status.counters}],
     }
     try:
+        _refuse_unreadable_files(status.name, folder)
         refuse_missing_columns(report)
         refuse_lost_languages(report, [override.key for override in overrides])
         refuse_unchecked_blocklists(report)
     except InputError as error:
         return error
     return None
+
+
+def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:
+    """Raise InputError if more files of a folder of documents were unreadable than were read."""
+    if folder.job.tolerance.lost_files:
+        return
+    figures = (folder.manifest() or {}).get("figures", [])
+    rows = [row for figure in figures if figure["title"] == FILE_TYPES_TITLE for row in figure["rows"]]
+    num_read = 0
+    unreadable: Counter[str] = Counter()
+    for label, count in rows:
+        outcome = label.rpartition(": ")[2].removeprefix("skipped, ")
+        if outcome in ("read", "in_part"):
+            num_read += count
+        elif outcome.endswith(_UNREADABLE):
+            unreadable[outcome] += count
+    if unreadable.total() > num_read:
+        raise InputError(
+            "most input files that should hold text cannot be read",
+            where=f"job {job}",
+            expected=f"at most half of {num_read + unreadable.total():,} files",
+            got=", ".join(f"{count:,} {reason}" for reason, count in unreadable.most_common()),
+            fix="repair the files that the job's logs name, or continue without them: "
+            f"--set jobs.{job}.tolerance.lost_files=true",
+        )
 
 
 def fail_if_lost(status: JobStatus) -> JobStatus:
