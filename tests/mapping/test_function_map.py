@@ -483,6 +483,25 @@ def test_map_refuses_a_random_generator_that_every_task_would_copy(settings):
 
 
 @pytest.mark.not_quick
+def test_map_follows_imports_to_a_generator_and_ignores_other_modules_of_the_package(tmp_path, monkeypatch):
+    sources = {
+        "__init__": "",
+        "noise": "import random\nRNG = random.Random(0)\ndef load(item):\n    return RNG.random()",
+        "plain": "def load(item):\n    return item",
+        "noisy": "from .noise import load as draw\ndef work(item):\n    return draw(item)",
+    }
+    Path("map_package").mkdir()
+    for name, source in sources.items():
+        Path(f"map_package/{name}.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    from map_package import noisy, plain
+
+    with pytest.raises(ConfigError, match=r"random generator map_package\.noise\.RNG,"):
+        run_map(noisy.work, [1])
+    assert run_map(plain.load, [1]) == [1]
+
+
+@pytest.mark.not_quick
 def test_digest_of_a_numba_function_depends_on_its_code_and_options():
     numba = pytest.importorskip("numba")
     digests = [

@@ -3,18 +3,21 @@
 A task imports the user's modules afresh, so an assignment such as ``settings.LIMIT = 5`` in the calling
 script is lost, and every task starts a seeded random generator from the same state. Importing a module again
 to compare it could take minutes or have side effects, so only the modules' source is read. Code is followed
-by name: a function that mentions ``load`` is taken to reach every function and class called ``load``.
+by name: a function that mentions ``load`` is taken to reach every function and class called ``load``, in the
+modules that it mentions or whose imports it uses.
 """
 
 import ast
 import contextlib
 import dis
+import functools
 import inspect
 import itertools
 import sys
 import types
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from tokenmill.errors import ConfigError
@@ -29,6 +32,8 @@ _SEEDING_METHODS = frozenset({"seed", "manual_seed", "setstate", "set_state"})
 _SEEDING_FUNCTIONS = frozenset({"seed_everything", "set_seed"})
 _GENERATOR_CLASSES = frozenset({"Random", "RandomState", "default_rng"})
 _ANY_MODULE = ""
+_STAR = "*"
+"""The name that ``from module import *`` binds, which every function is taken to use."""
 _Write = tuple[str, str]
 """The module and the name of a variable that some code changes. The module may be ``_ANY_MODULE``."""
 
@@ -44,20 +49,21 @@ class ModuleState:
     def __init__(self, digester: Digester, places: Sequence[str]) -> None:
         self._digester = digester
         top_level_names = {Path(place).stem for place in places}
-        names = sorted(name for name in list(sys.modules) if name.partition(".")[0] in top_level_names)
-        self._bodies = {name: _parse_module(name) for name in names}
-        self._definitions: dict[str, list[tuple[str, ast.AST]]] = {}
-        for module, body in self._bodies.items():
-            for node in _walk(body):
-                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-                    self._definitions.setdefault(node.name, []).append((module, node))
+        self._modules = sorted(
+            name for name in list(sys.modules) if name.partition(".")[0] in top_level_names
+        )
+        self._parse = functools.cache(_parse_module)
+        self._find_definitions = functools.cache(self._index_definitions)
         first_names = {
             name for code in digester.code_objects for name in (*code.co_names, *_list_strings(code))
         }
         for module, qualified_name in digester.imported:
-            if module in self._bodies:
-                first_names.update(qualified_name.split("."))
+            if module in self._modules:
+                first_names.update(module.split("."), qualified_name.split("."))
+        for module in digester.modules.intersection(self._modules):
+            first_names.update(module.split("."))
         self._used_names, self._writes = self._follow(first_names)
+        self._bodies = {module: self._parse(module) for module in self._list_modules(self._used_names)}
         self._reseeded = set(self._list_reseeded())
 
     def refuse_lost_assignments(self, where: str) -> None:
@@ -73,7 +79,7 @@ class ModuleState:
         lost = [
             f"{module}.{name}"
             for module, name in self._list_changed_variables()
-            if name in self._used_names and name not in assigned_by_function
+            if name not in assigned_by_function
         ]
         if lost:
             raise ConfigError(
@@ -97,42 +103,69 @@ class ModuleState:
 
     def _follow(self, first_names: Iterable[str]) -> tuple[set[str], set[_Write]]:
         """Return the names that the definitions behind some names use, and the variables that they change."""
-        names = set(first_names)
+        names = {*first_names, _STAR}
         writes: set[_Write] = set()
-        waiting = list(names)
-        while waiting:
-            for module, definition in self._definitions.get(waiting.pop(), ()):
+        visited: set[tuple[str, ast.AST]] = set()
+        while waiting := set(self._list_definitions(names)) - visited:
+            visited |= waiting
+            for module, definition in waiting:
                 nodes = list(ast.walk(definition))
-                new_names = set(_list_names(nodes)) - names
-                names |= new_names
-                waiting += new_names
+                names.update(_list_names(nodes), _list_imported_names(nodes))
                 writes.update(_list_mutations(nodes))
                 writes.update(
                     (module, name) for node in nodes if isinstance(node, ast.Global) for name in node.names
                 )
         return names, writes
 
+    def _list_modules(self, names: Collection[str]) -> list[str]:
+        """Return the user's modules whose own name, without its package, is among some names."""
+        return [module for module in self._modules if _last_part(module) in names]
+
+    def _list_definitions(self, names: set[str]) -> Iterator[tuple[str, ast.AST]]:
+        """Yield the definitions of some names, in the modules that are among those names."""
+        for module in self._list_modules(names):
+            definitions = self._find_definitions(module)
+            yield from ((module, node) for name in names & definitions.keys() for node in definitions[name])
+
+    def _index_definitions(self, module: str) -> dict[str, list[ast.AST]]:
+        """Return a module's functions, classes and imports, by the name that each of them binds."""
+        definitions: dict[str, list[ast.AST]] = defaultdict(list)
+        for node in _walk(self._parse(module)):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+                definitions[node.name].append(node)
+            elif isinstance(node, ast.Import | ast.ImportFrom):
+                for alias in node.names:
+                    single_import = ast.ImportFrom(getattr(node, "module", None), [alias], 0)
+                    definitions[alias.asname or alias.name.partition(".")[0]].append(single_import)
+        return definitions
+
     def _list_changed_variables(self) -> Iterator[tuple[str, str]]:
-        """Yield the variables that have another value now than after the import of their module."""
-        import_writes = self._find_import_writes()
+        """Yield the used variables that have another value now than after the import of their module."""
+        # This reads all modules of the user's packages, so it waits until a variable differs.
+        find_import_writes = functools.cache(self._find_import_writes)
         caller_writes = set(_list_caller_assignments(self._bodies))
         for module, body in self._bodies.items():
             variables = vars(sys.modules[module])
             literals = {name: value for statement in body for name, value in _read_literal(statement)}
-            for name in sorted({*literals, *(name for owner, name in caller_writes if owner == module)}):
+            assigned = {name for owner, name in caller_writes if owner == module}
+            for name in sorted({*literals, *assigned} & variables.keys() & self._used_names):
                 keys = {(module, name), (_ANY_MODULE, name)}
-                is_constant = name in literals and import_writes.isdisjoint(keys)
-                if name not in variables or (is_constant and not _differs(variables[name], literals[name])):
+                is_equal = name in literals and not _differs(variables[name], literals[name])
+                if is_equal and name not in assigned:
+                    continue
+                is_constant = name in literals and find_import_writes().isdisjoint(keys)
+                if is_constant and is_equal:
                     continue
                 # A variable that the function itself changes is a cache or a counter, which each task keeps.
-                if (module, name) in caller_writes or (is_constant and self._writes.isdisjoint(keys)):
+                if name in assigned or (is_constant and self._writes.isdisjoint(keys)):
                     yield module, name
 
     def _find_import_writes(self) -> set[_Write]:
         """Return the variables that importing the modules changes, other than by assigning a literal."""
-        names: set[str] = set()
+        names = set(map(_last_part, self._modules))
         writes: set[_Write] = set()
-        for module, body in self._bodies.items():
+        for module in self._modules:
+            body = self._parse(module)
             nodes = [
                 node for statement in body if not _read_literal(statement) for node in _walk_import(statement)
             ]
@@ -152,7 +185,7 @@ class ModuleState:
             if not _SEEDING_METHODS.isdisjoint(code.co_names):
                 pairs = itertools.pairwise(instruction.argval for instruction in dis.get_instructions(code))
                 yield from (str(owner) for owner, method in pairs if str(method) in _SEEDING_METHODS)
-        definitions = (node for name in self._used_names for _, node in self._definitions.get(name, ()))
+        definitions = (node for _, node in self._list_definitions(self._used_names))
         for node in _walk(definitions):
             if isinstance(node, ast.Attribute) and node.attr in _SEEDING_METHODS:
                 yield from _list_names([node.value])
@@ -185,6 +218,10 @@ def _parse_module(name: str) -> list[ast.stmt]:
     return [node for node in body if not (isinstance(node, ast.If) and "__main__" in ast.unparse(node.test))]
 
 
+def _last_part(module: str) -> str:
+    return module.rpartition(".")[2]
+
+
 def _walk(statements: Iterable[ast.AST]) -> Iterator[ast.AST]:
     return (node for statement in statements for node in ast.walk(statement))
 
@@ -208,6 +245,14 @@ def _list_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
         match node:
             case ast.Name(name) | ast.Attribute(_, name):
                 yield name
+
+
+def _list_imported_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    """Yield the parts of the names that some nodes import: a, b and c for ``from a.b import c``."""
+    for node in nodes:
+        match node:
+            case ast.alias(name) | ast.ImportFrom(str(name)):
+                yield from name.split(".")
 
 
 def _list_mutations(nodes: Iterable[ast.AST]) -> Iterator[_Write]:

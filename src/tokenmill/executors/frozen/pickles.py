@@ -199,6 +199,7 @@ class Digester:
         code_objects: the compiled code that the objects hold.
         generators: the names of the functions' variables and bound arguments that are random generators.
         imported: the module and the qualified name of each function and class that tasks import.
+        modules: the names of the modules that the objects refer to.
         parts: the digest of each function's code and variables, by a description such as "the code of f".
     """
 
@@ -208,7 +209,7 @@ class Digester:
         self.generators: set[str] = set()
         self.imported: set[tuple[str, str]] = set()
         self.parts: dict[str, str] = {}
-        self._modules: set[str] = set()
+        self.modules: set[str] = set()
         # The digest of each finished object, by its id. The object is kept, or its id would be reused.
         self._known: dict[int, tuple[bytes, object]] = {}
         # Tarjan's algorithm finds reference cycles: an object stays on the stack, with its index, until
@@ -261,7 +262,7 @@ class Digester:
         """Return the user's modules that the objects digested so far need."""
         modules = UserModules()
         # ``UserModules`` follows the dotted names in a job's config, so wrap the modules in a dummy job.
-        names = [f"{name}.__name__" for name in sorted(self._modules - {MAIN})]
+        names = [f"{name}.__name__" for name in sorted(self.modules - {MAIN})]
         checksums = modules.digests(Job(name="pickle", entry="", config={"names": names}))
         sources = {path: checksum for path, checksum in checksums.items() if path.endswith(".py")}
 
@@ -354,7 +355,7 @@ class Digester:
         reduced = reducer(value) if reducer else value.__reduce_ex__(_PROTOCOL)
         if isinstance(reduced, str):  # the object is pickled as the name of a global variable
             module = getattr(value, "__module__", None) or kind.__module__
-            self._modules.add(module)
+            self.modules.add(module)
             self.imported.add((module, reduced))
             return list(name_in_digests(module, reduced))
         # The tuple has a callable, its arguments and a state, and then iterators of list and dict items.
@@ -368,7 +369,7 @@ class Digester:
             names = (value.co_names, value.co_varnames, value.co_freevars)
             return [value.co_code, value.co_consts, value.co_exceptiontable, signature, names]
         if isinstance(value, types.ModuleType):
-            self._modules.add(value.__name__)
+            self.modules.add(value.__name__)
             if value.__name__ in sys.modules:
                 return [name_in_digests(value.__name__)[0]]
             # A module that was created at run time is identified by its variables.
@@ -376,7 +377,7 @@ class Digester:
 
         # A function or a class is identified by its name if tasks can import it, and else by its content.
         name = (value.__module__, value.__qualname__)
-        self._modules.add(str(value.__module__))
+        self.modules.add(str(value.__module__))
         if _is_importable(value):
             self.imported.add(name)
             return name_in_digests(*name)
@@ -391,7 +392,7 @@ class Digester:
         yield from (code, function.__defaults__, function.__kwdefaults__, vars(function))
         self._note_part(f"the code of {function.__name__}", self.digest(code))
         global_names, imports, attributes = _scan(code)
-        self._modules.update(imports)
+        self.modules.update(imports)
 
         # The function's variables are the globals that it uses, and the contents of its closure.
         used_globals = {
@@ -426,7 +427,7 @@ class Digester:
         """
         if isinstance(value, types.ModuleType):
             for name in sys.modules.keys() & {f"{value.__name__}.{attribute}" for attribute in attributes}:
-                self._modules.add(name)
+                self.modules.add(name)
                 if getattr(sys.modules[name], "__name__", "") == name:
                     self._add_submodules(sys.modules[name], attributes)
 
