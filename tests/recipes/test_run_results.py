@@ -80,7 +80,7 @@ TOKENIZER = "tokenizer=data:tokenizer.tokenizer"
     ],
 )
 def test_run_folder_input_equals_naming_its_outputs_explicitly(recipe, short, full):
-    Path("questions.csv").write_text("prompt,completion\nOne and one?,Two\n")
+    Path("questions.csv").write_text("prompt,completion\n1+1,2\n")
     assert load(f"{recipe} {short}") == load(f"{recipe} {full}")
 
 
