@@ -19,8 +19,9 @@ MAY_ASSUME_LINUX = {
     "backends/pool/preload.py",  # pools run only on the nodes of SLURM, or if CAN_FORK
     "backends/pool/workers.py",
     "executors/frozen/loader.py",  # it cannot import tokenmill, and tries /dev/shm only after TMPDIR
-    "mapping/command.py",  # it only compares a path with /sys
     "mapping/command_context.py",  # it only compares a path with /proc
+    "mapping/item_files.py",  # it only compares a path with /sys
+    "mapping/named_files.py",  # it only compares a path with /proc
     "mapping/submitit/call.py",  # calls run only on the nodes of SLURM
     "native/compiling.py",  # it forks only if CAN_FORK
 }
