@@ -75,6 +75,7 @@ def _describe_config(config: EvaluateConfig, backend: ModelBackend) -> dict[str,
     Options that older releases lacked are omitted at their defaults, so that their journals stay valid.
     """
     values: dict[str, Any] = dataclasses.asdict(config)
+    del values["truncate"]  # it only decides whether the job starts
     values["engine"] = {
         key: value for key, value in values["engine"].items() if key not in _OMITTED_ENGINE_OPTIONS
     }
@@ -87,7 +88,7 @@ def _describe_config(config: EvaluateConfig, backend: ModelBackend) -> dict[str,
     if config.conversations is None:
         del values["conversations"]
     else:
-        for key in ("tool_calls", "answer_columns"):
+        for key in ("tool_calls", "answer_columns", "fallback_columns"):
             if not values["conversations"][key]:
                 del values["conversations"][key]
     if backend.engine is not None:
