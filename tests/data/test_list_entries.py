@@ -93,7 +93,9 @@ jobs:
     inputs: {{source: source}}
     sharding: {{target_bytes: 30}}
     config:
-      blocks: [{{kind: code_licence, keep_unknown: true}}, {{kind: url, urls: [a.test/dropped/x, b.test/y]}}]
+      blocks:
+        - {{kind: code_licence, keep_unknown: true}}
+        - {{kind: url, urls: [a.test/dropped/x, b.test/y], missing_url: keep}}
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {{items: sets}}
@@ -125,7 +127,7 @@ def test_blocklist_that_could_check_no_document_fails_the_run_unless_it_is_the_p
     def check(*entries):
         counters = {"url/documents_in": 2, "url/unjudged/no_url": 2}
         counters |= {f"url/domains/{entry}/entry_hits": 0 for entry in entries}
-        refuse_unchecked_blocklists({"jobs": [{"name": "filter", "counters": counters}]})
+        refuse_unchecked_blocklists({"jobs": [{"name": "filter", "config": {}, "counters": counters}]})
 
     check("example.com", "example.net", "example.org")
     with pytest.raises(InputError, match="url_key=NAME"):

@@ -8,6 +8,7 @@ import tokenmill
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import InputError
 from tokenmill.operations.explain import explain_run
+from tokenmill.operations.report_sections.protection import refuse_unchecked_code
 from tokenmill.operations.watch import Watcher
 
 
@@ -43,9 +44,27 @@ def test_typed_blocklist_that_meets_no_url_fails_its_job_before_the_next_one_run
 
 
 @pytest.mark.not_quick
-def test_folder_whose_documents_are_mostly_unreadable_fails_until_the_loss_is_accepted(tmp_path):
+def test_typed_blocklist_fails_if_one_file_of_rows_has_no_url_but_not_for_single_rows(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"text": "a"}\n{"text": "b", "url": "https://good.test/b"}\n')
+    (tmp_path / "b.jsonl").write_text('{"text": "c", "link": "https://bad.test/c"}\n')
+    config = {"blocks": [{"kind": "url", "domains": ["bad.test"]}]}
+    job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "documents"}, "config": config}
+    recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/*.jsonl"}, "jobs": {"read": job}}
+    (tmp_path / "own.yaml").write_text(json.dumps(recipe))
+
+    def run(name, *overrides):
+        tokenmill.run(tmp_path / "own.yaml", tmp_path / name, overrides, executor="local")
+
+    run("one", f"inputs.documents={tmp_path}/a.jsonl")
+    with pytest.raises(InputError, match=r"(?s)a file has no URLs.*blocks.url.missing_url=keep"):
+        run("both")
+    run("both", "jobs.read.config.blocks.url.missing_url=keep")
+
+
+@pytest.mark.not_quick
+def test_folder_with_many_unreadable_documents_fails_until_the_loss_is_accepted(tmp_path):
     (tmp_path / "in").mkdir()
-    for name in ("a.txt", "b.docx", "c.docx", "d.png", "e.dwg"):
+    for name in (*(f"{n}.txt" for n in range(6)), *(f"{n}.docx" for n in range(4)), "d.png", "e.dwg"):
         (tmp_path / "in" / name).write_text("Every basket is weighed at the gate.")
     job = {"entry": "tokenmill.data.pipeline.run", "inputs": {"source": "documents"}}
     recipe = {"name": "own", "inputs": {"documents": f"{tmp_path}/in"}, "jobs": {"read": job}}
@@ -54,6 +73,23 @@ def test_folder_whose_documents_are_mostly_unreadable_fails_until_the_loss_is_ac
     def run(*overrides):
         tokenmill.run(tmp_path / "own.yaml", tmp_path / "run", overrides, executor="local")
 
-    with pytest.raises(InputError, match=r"(?s)half of 3 files.*2 damaged.*read.tolerance.lost_files=true"):
+    with pytest.raises(InputError, match=r"(?s)3 of 10 files.*4 damaged.*read.tolerance.lost_files=true"):
         run()
     run("jobs.read.tolerance.lost_files=true")
+
+
+@pytest.mark.parametrize(
+    ("block", "event", "fix"),
+    [
+        ("code_licence", "dropped/no_licence", "keep_unknown=true"),
+        ("code_source", "unjudged/no_origin", "format=code"),
+    ],
+)
+def test_code_filter_that_could_judge_no_file_fails_its_job(block, event, fix):
+    def check(count):
+        counters = {f"{block}/documents_in": 2, f"{block}/{event}": count}
+        refuse_unchecked_code({"jobs": [{"name": "filter", "counters": counters}]})
+
+    check(1)
+    with pytest.raises(InputError, match=fix):
+        check(2)

@@ -322,15 +322,16 @@ def test_misspelled_nested_field_in_condition_fails_even_if_some_rows_are_null(t
     ("condition", "meta", "column", "fails"),
     [
         ("scroe is not null", {"score": 4}, "scroe", True),
-        ("scroe is null or scroe >= 3", {"score": 4}, "scroe", False),
+        ("scroe is null or scroe >= 3", {"score": 4}, "scroe", True),
         ("meta.scroe >= 3", None, "meta.scroe", True),
         ("meta.score >= 3", {"score": 4}, "", False),
     ],
 )
-def test_column_that_no_row_has_is_named_and_fails_an_empty_run(condition, meta, column, fails, tmp_path):
+def test_column_that_no_row_has_is_named_and_fails_the_run(condition, meta, column, fails, tmp_path):
     result = run_condition(tmp_path, condition, [None, meta])
     assert bool(result.exit_code) == fails, result.output
-    assert (f"found no column {column!r}" in result.output) if column else "no column" not in result.output
+    printed = f"{result.output}{result.exception}"
+    assert (f"found no column {column!r}" in printed) if column else "no column" not in printed
 
 
 @pytest.mark.not_quick

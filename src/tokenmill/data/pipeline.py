@@ -32,6 +32,7 @@ from tokenmill.data.filters.page_language import (
     PageLanguageConfig,
     derive_page_config,
 )
+from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.where import Where, WhereConfig
 from tokenmill.data.readers import ReaderConfig, account_of
 from tokenmill.data.source_columns import find_file_without
@@ -198,6 +199,8 @@ def _build_block(config: PipelineConfig, index: int, task: Task) -> Block:
             block = Extract(block_config, pieces_of(task, _resolve_reader(config, task).input), task)
         elif isinstance(block_config, MendTextConfig):  # needs the files for the same reason
             block = MendText(block_config, pieces_of(task, _resolve_reader(config, task).input))
+        elif isinstance(block_config, UrlConfig):  # needs the files for the same reason
+            block = Url(block_config, pieces_of(task, _resolve_reader(config, task).input))
         elif isinstance(block_config, WhereConfig):
             block = Where(block_config, functools.partial(find_file_without, task))
         elif type(block_config) in BLOCKS:

@@ -12,9 +12,9 @@ from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.operations.column_warnings import refuse_missing_columns
 from tokenmill.operations.language_warnings import refuse_lost_languages
-from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists
+from tokenmill.operations.missing_columns import refuse_missing_columns
+from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists, refuse_unchecked_code
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
@@ -22,7 +22,14 @@ from tokenmill.storage.names import COMMAND_JSON
 
 __all__: list[str] = []
 
-_SIGNS_OF_LOSS = ("language/documents_in", "/rows_without/", "/unjudged/no_url", LOST_FILES_COUNTER)
+_SIGNS_OF_LOSS = (
+    "language/documents_in",
+    "/rows_without/",
+    "/unjudged/no_url",
+    "/unjudged/no_origin",
+    "/dropped/no_licence",
+    LOST_FILES_COUNTER,
+)
 """Parts of the names of the counters that the checks need. Other jobs pass without reading the storage."""
 _UNREADABLE = (
     "cpu_limit",
@@ -40,14 +47,17 @@ _UNREADABLE = (
     "unknown_encoding",
 )
 """Endings of the reasons for skipping a file that should hold text, unlike a scan or an unrelated file."""
+_MAX_UNREADABLE_SHARE = 0.01
+_MAX_STRAY_FILES = 3
+"""Number of unreadable files that pass at any share, unless they outnumber the files that were read."""
 
 
 def find_loss(status: JobStatus) -> InputError | None:
     """Return the error for a complete job that has lost documents, or None.
 
-    Most files of a folder may have been unreadable, language identification or a misspelled column may have
-    dropped most documents, or the user's blocklist may have had no URL to check. A run without a saved
-    command, such as a pilot, always passes, since it has no flags that could accept a loss.
+    Many files of a folder may have been unreadable, a filter may have dropped most documents by mistake, or a
+    condition or a protective filter may have had nothing to check. A run without a saved command, such as a
+    pilot, always passes, since it has no flags that could accept a loss.
     """
     if not any(sign in name for name in status.counters for sign in _SIGNS_OF_LOSS):
         return None
@@ -67,13 +77,14 @@ def find_loss(status: JobStatus) -> InputError | None:
         refuse_missing_columns(report)
         refuse_lost_languages(report, [override.key for override in overrides])
         refuse_unchecked_blocklists(report)
+        refuse_unchecked_code(report)
     except InputError as error:
         return error
     return None
 
 
 def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:
-    """Raise InputError if more files of a folder of documents were unreadable than were read."""
+    """Raise InputError if more than a small share of a folder's documents were unreadable."""
     if folder.job.tolerance.lost_files:
         return
     figures = (folder.manifest() or {}).get("figures", [])
@@ -86,11 +97,13 @@ def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:
             num_read += count
         elif outcome.endswith(_UNREADABLE):
             unreadable[outcome] += count
-    if unreadable.total() > num_read:
+    num_files = num_read + unreadable.total()
+    max_unreadable = max(int(_MAX_UNREADABLE_SHARE * num_files), min(_MAX_STRAY_FILES, num_files // 2))
+    if unreadable.total() > max_unreadable:
         raise InputError(
-            "most input files that should hold text cannot be read",
+            "too many input files that should hold text cannot be read",
             where=f"job {job}",
-            expected=f"at most half of {num_read + unreadable.total():,} files",
+            expected=f"at most {max_unreadable:,} of {num_files:,} files",
             got=", ".join(f"{count:,} {reason}" for reason, count in unreadable.most_common()),
             fix="repair the files that the job's logs name, or continue without them: "
             f"--set jobs.{job}.tolerance.lost_files=true",

@@ -18,7 +18,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.html.units import counted, percent
 from tokenmill.inputs.other_runs import merge_command_of_run
-from tokenmill.operations.column_warnings import list_column_warnings
 from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
 from tokenmill.operations.curves.stored import training_curves
 from tokenmill.operations.language_loss import language_loss_figures
@@ -250,7 +249,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     for job in report["jobs"]:
         _print_skipped(job)
     # These warnings come last, so that they are next to the error of a job that got no documents.
-    for warning in (*list_column_warnings(report), *language_warnings(report)):
+    for warning in language_warnings(report):
         print(f"\nwarning: {warning}")
 
 

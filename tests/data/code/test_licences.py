@@ -105,9 +105,8 @@ def test_code_with_other_copyright_holders_is_marked_as_third_party():
     assert not terms.is_foreign_file("/* Copyright 2011 Ann Miller */", "ISC AND Zlib")
 
 
-@pytest.mark.parametrize("keep_unknown", [False, True])
-def test_a_corpus_without_any_licence_gets_a_warning(keep_unknown):
-    block = CodeLicence(CodeLicenceConfig(keep_unknown=keep_unknown))
+def test_a_corpus_that_is_kept_without_any_licence_gets_a_warning():
+    block = CodeLicence(CodeLicenceConfig(keep_unknown=True))
     list(block.run(iter([Document(id="a", text="", metadata={"licence": ""})])))
     counters = Counters()
     block.tally.write(counters, "code_licence")

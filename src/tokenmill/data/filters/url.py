@@ -3,12 +3,12 @@
 Penedo et al. 2023, "The RefinedWeb Dataset for Falcon LLM", arXiv 2306.01116, appendix G.1.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Literal
 from urllib.parse import quote, unquote
 
-from tokenmill.config.values import Place
+from tokenmill.config.values import Place, added
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.list_entries import (
@@ -19,8 +19,10 @@ from tokenmill.data.list_entries import (
     read_entries,
     split_url,
 )
+from tokenmill.data.table_rows import TableRows
 from tokenmill.data.url_lists import HASHED, WORDS, build_list, open_list, plain_url
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["Url", "UrlConfig"]
 
@@ -50,6 +52,8 @@ class UrlConfig:
     """Number of distinct soft words that drops a URL."""
     substrings: tuple[str, ...] = ()
     """Banned substrings. They are searched in the URL with everything but letters and digits removed."""
+    missing_url: Literal["stop", "keep"] = added("stop")
+    """Whether to fail the job, or to keep the documents, if the input or one file of rows has no URLs."""
 
     def check_files(self, place: Place) -> None:
         """Raise ConfigError for an entry that can never match. This runs when a recipe is loaded."""
@@ -59,13 +63,20 @@ class UrlConfig:
 
 
 class Url(Filter, takes_batches=True):
-    """Drops documents with a banned URL."""
+    """Drops documents with a banned URL.
 
-    def __init__(self, config: UrlConfig) -> None:
+    Args:
+        config: the block's settings.
+        pieces: the parts of the input files that are read. Their formats show which documents are table rows.
+    """
+
+    def __init__(self, config: UrlConfig, pieces: Iterable[Piece] = ()) -> None:
         super().__init__(config.kind)
         if config.min_soft_words < 1:
             raise ConfigError("min_soft_words must be positive", got=str(config.min_soft_words))
         self._config = config
+        self._rows = TableRows(pieces)
+        self._has_url_by_file: dict[int, bool] = {}
         entries = {
             kind: [normalize_entry(kind, text, f"url.{kind}") for text in getattr(config, kind)]
             for kind in (*HASHED, *WORDS)
@@ -93,6 +104,8 @@ class Url(Filter, takes_batches=True):
     def judge(self, document: Document) -> str | None:
         """Check the URL's domain, page, hard words, soft words and substrings, in this order."""
         url = document.url.strip().lower()
+        if not self._is_empty:
+            self._count_files_without_url(document, has_url=bool(url))
         if self._is_empty or not url:
             self.tally.event("unjudged/no_entries" if self._is_empty else "unjudged/no_url")
             return None
@@ -108,6 +121,17 @@ class Url(Filter, takes_batches=True):
         if self._lists["urls"] and self._holds("urls", {bare_url, *list_pages(host, rest)}):
             return "url"
         return self._judge_words(bare_url)
+
+    def _count_files_without_url(self, document: Document, *, has_url: bool) -> None:
+        """Keep the counter ``files_without_url`` at the number of files of rows without a URL so far."""
+        had_url = self._has_url_by_file.get(document.file_index)
+        if has_url:
+            self._has_url_by_file[document.file_index] = True
+            if had_url is False:
+                self.tally.event("files_without_url", -1)
+        elif had_url is None and document in self._rows:
+            self._has_url_by_file[document.file_index] = False
+            self.tally.event("files_without_url")
 
     def _judge_words(self, plain: str) -> str | None:
         # With an ASCII-only list, percent escapes are not decoded, as in the filter that made FineWeb.

@@ -45,7 +45,7 @@ class WhereConfig:
     """Action for a source file that lacks a column of the condition.
 
     ``stop`` raises an error. ``count`` treats the missing cells as null, and counts them. A column that the
-    condition tests with ``is null`` or ``is not null`` may always be missing.
+    condition tests with ``is null`` or ``is not null`` may be missing, as long as some row has it.
     """
     wrong_type: Literal["stop", "count"] = "stop"
     """Action for a cell that cannot be compared, such as a word that is compared with a number.
@@ -62,7 +62,7 @@ class Where(Filter, takes_batches=True):
     """Keeps a row if the condition is true.
 
     Other rows are dropped as ``not_met``, or as ``unknown`` if a null leaves the result open.
-    ``operations.column_warnings`` builds its warnings from the counters ``rows_without/COLUMN``.
+    ``operations.missing_columns`` checks the counters ``rows_without/COLUMN``.
 
     Args:
         config: the condition.

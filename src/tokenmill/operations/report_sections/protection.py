@@ -4,6 +4,7 @@ A filter that has nothing to check lets every document pass, which is easy to mi
 adds warnings and tables that this module derives from the counters of a whole job:
 
     BLOCK/unjudged/REASON        documents that a block kept because it had nothing to judge them by
+    BLOCK/files_without_url      files of rows in which a blocklist found no URL, counted in each shard
     BLOCK/KIND/ENTRY/entry_hits  documents that an entry of a short blocklist matched; ENTRY is URL-quoted
     BLOCK/ENTRY/ID/licence_hits  documents that matched an allowed licence that is not a known SPDX id;
                                  ID is the nearest known id, or -
@@ -15,6 +16,7 @@ from urllib.parse import unquote
 
 from tokenmill.errors import FixScope, InputError
 from tokenmill.html.units import counted
+from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.telemetry import Report
 
 __all__: list[str] = []
@@ -49,8 +51,6 @@ def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: 
     repositories that were dropped whole.
     """
     report = Report()
-    if is_complete:
-        report.warn(f"Warnings of {job} about files without a licence", *_describe_unlicensed(job, counters))
     unchecked = _describe_unchecked(job, counters, is_complete=is_complete)
     report.warn(f"Warnings of {job} about unchecked documents", *unchecked)
     if is_complete:
@@ -64,21 +64,61 @@ def protection_figures(job: str, counters: Mapping[str, float], *, is_complete: 
 def refuse_unchecked_blocklists(report: Mapping[str, Any]) -> None:
     """Raise ``InputError`` if a complete job has applied the user's URL blocklist to documents without URLs.
 
-    Such a list has dropped nothing. The shipped list holds only placeholders, and so may go unused.
+    That is the case if no document of the job has a URL, or no row of one file. A block with ``missing_url:
+    keep`` accepts it. The shipped list holds only placeholders, and so may go unused.
     """
     for job in report["jobs"]:
+        if any(block.get("missing_url") == "keep" for block in list_configured_blocks(job["config"])):
+            continue
         counters = job["counters"]
         counts_entries = any(name.endswith("/entry_hits") for name in counters)
         if counts_entries and not _list_hits(counters):  # the only entries are the placeholders
             continue
         for name, num_unchecked in counters.items():
             block, _, reason = name.partition("/unjudged/")
-            if reason == "no_url" and 0 < counters.get(f"{block}/documents_in", 0) <= num_unchecked:
-                fix = FixScope(job=job["name"]).render("--set jobs.JOB.config.reader.url_key=NAME")
+            if reason != "no_url":
+                continue
+            if 0 < counters.get(f"{block}/documents_in", 0) <= num_unchecked:
+                problem = "has checked no document, since none has a URL"
+            elif counters.get(f"{block}/files_without_url"):
+                problem = (
+                    f"has left {counted(int(num_unchecked), 'document')} unchecked, since a file has no URLs"
+                )
+            else:
+                continue
+            setting = f"--set jobs.{job['name']}.config"
+            raise InputError(
+                f"the blocklist of the block {block} {problem}",
+                where=f"job {job['name']}",
+                fix=f"name the column of URLs, which must be the same in all files, with "
+                f"{setting}.reader.url_key=NAME; to keep such documents unchecked, add "
+                f"{setting}.blocks.url.missing_url=keep",
+            )
+
+
+def refuse_unchecked_code(report: Mapping[str, Any]) -> None:
+    """Raise ``InputError`` if a code filter of a complete job found nothing to judge in any file.
+
+    The licence filter has then dropped every file, or the filter of vendored files has kept every file.
+    """
+    for job in report["jobs"]:
+        counters = job["counters"]
+        for name, count in counters.items():
+            block, _, event = name.partition("/")
+            if not block.startswith("code_") or not 0 < counters.get(f"{block}/documents_in", 0) <= count:
+                continue
+            setting = f"--set jobs.{job['name']}.config"
+            if event == "dropped/no_licence":
                 raise InputError(
-                    f"the blocklist of the block {block} has checked no document, since none has a URL",
+                    f"the block {block} found no licence, and dropped every file",
                     where=f"job {job['name']}",
-                    fix=f"name the column of URLs with {fix}, or remove the blocklist",
+                    fix=f"for code of your own, add {setting}.blocks.{block}.keep_unknown=true",
+                )
+            if event == "unjudged/no_origin":
+                raise InputError(
+                    f"the block {block} has checked no file, since the files were not read as code",
+                    where=f"job {job['name']}",
+                    fix=f"add {setting}.reader.format=code, or remove the block",
                 )
 
 
@@ -135,18 +175,6 @@ def _add_lost_repositories(report: Report, job: str, counters: Mapping[str, floa
     report.warn(f"Warnings of {job} about lost repositories", warning)
     columns = ["repository", "deciding file", "licence", "files"]
     report.table(f"Repositories that {job} dropped whole", columns=columns, rows=rows)
-
-
-def _describe_unlicensed(job: str, counters: Mapping[str, float]) -> list[str]:
-    """Return a warning for each code filter that dropped all files because it found no licence."""
-    blocks = [name.partition("/")[0] for name in counters if name.endswith("/dropped/no_licence")]
-    return [
-        f"The block {block} of {job} found no licence, and dropped every file. For code of your own: "
-        f"--set jobs.{job}.config.blocks.{block}.keep_unknown=true"
-        for block in sorted(blocks)
-        if block.startswith("code_")
-        and counters[f"{block}/dropped/no_licence"] >= counters.get(f"{block}/documents_in", 0)
-    ]
 
 
 def _describe_unmatched_licences(counters: Mapping[str, float]) -> list[str]:

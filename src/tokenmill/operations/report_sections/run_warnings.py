@@ -6,7 +6,6 @@ from typing import Any
 from tokenmill.html.markup import Html, join, tag
 from tokenmill.html.page import collapsed
 from tokenmill.html.units import counted
-from tokenmill.operations.column_warnings import list_column_warnings
 from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.files import describe_lost_files
@@ -41,7 +40,7 @@ def list_warnings(report: Mapping[str, Any]) -> list[str]:
         for text in dict.fromkeys(warning.text for warning in warnings):
             jobs_by_text.setdefault(text, []).append(job["name"])
     job_warnings = [f"{', '.join(names)}: {text}" for text, names in jobs_by_text.items()]
-    return [*skip_warnings, *job_warnings, *list_column_warnings(report), *language_warnings(report)]
+    return [*skip_warnings, *job_warnings, *language_warnings(report)]
 
 
 def warnings_html(report: Mapping[str, Any]) -> Html:
