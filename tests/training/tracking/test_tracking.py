@@ -24,6 +24,7 @@ from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.tracking import clients, sender, tracked_job
+from tokenmill.training.tracking.target import find_target
 
 TRAINER = {"preset": "test", "seq_len": 8, "batch_size": 2, "microbatch_size": 2, "num_steps": 12}
 TRAINER |= {"log_every_steps": 1, "checkpoint_every_steps": 4, "schedule": {"warmup_steps": 1}}
@@ -133,27 +134,39 @@ def test_offline_job_never_calls_wandb_and_sync_sends_only_missing_steps(recipe,
     assert [call.kwargs["step"] for call in wandb.init().log.call_args_list] == [10, 11, 12, 12]
 
 
-def test_tracker_without_rewind_gets_no_duplicate_steps_after_outage_or_rollback(monkeypatch):
-    stored = []
+def test_online_tracker_gets_a_new_run_after_a_rollback_and_no_step_twice_after_an_outage(
+    tmp_path, monkeypatch
+):
+    curves = {}
     outages = []
 
-    def send(steps):
-        stored.extend((each.step, each.metrics["loss"]) for each in steps)
-        if not outages:
-            raise ConnectionError("no answer")
+    def init(name, **options):
+        curve = curves.setdefault(name, [])
 
-    def open_client(kept_step):
-        return SimpleNamespace(last_step=len(stored), can_rewind=False, send=send, finish=lambda ending: None)
+        def log(metrics, step):
+            curve.append((step, metrics["loss"]))
+            if not outages:
+                raise ConnectionError("no answer")
 
+        return SimpleNamespace(_next_step=len(curve) + 1, log=log, finish=lambda: None)
+
+    def find():
+        return find_target(str(tmp_path / "jobs/train-0123456789"), "train", {})
+
+    monkeypatch.setitem(sys.modules, "trackio", SimpleNamespace(init=init))
     monkeypatch.setattr(sender, "_FIRST_PAUSE_SECONDS", 0.0)
-    tracked = tracked_job.TrackedJob({"mlflow": sender.Sender(open_client, 0, outages.append)})
+    tracked = tracked_job._open_trackers(find(), ["trackio"], 0, lambda _, problem: outages.append(problem))
     tracked.log_records({"step": step, "loss": 1} for step in range(1, 61))
     tracked.flush()
-    assert wait_until(lambda: len(stored) == 60, 600)
+    assert wait_until(lambda: [len(curve) for curve in curves.values()] == [60], 600)
     tracked.go_back(40)
     tracked.log_records({"step": step, "loss": 2} for step in range(41, 71))
     assert tracked.end("complete", 600) == {}
-    assert stored == [(step, 1 if step <= 60 else 2) for step in range(1, 71)]
+    # A later attempt, or `sync`, continues the new run.
+    assert tracked_job.send_steps(find(), ["trackio"], [{"step": 71, "loss": 2}], "complete") == {}
+    old, new = curves.values()
+    assert old == [(step, 1) for step in range(1, 61)]
+    assert new == [(step, 1 if step <= 40 else 2) for step in range(1, 72)]
     assert outages == ["ConnectionError: no answer"]
 
 

@@ -27,8 +27,8 @@ from tokenmill.training.tracking.target import TrackerTarget
 
 __all__: list[str] = []
 
-Ending = Literal["complete", "stopped", "failed", "running"]
-"""The state in which a job leaves its run in a tracker."""
+Ending = Literal["complete", "stopped", "failed", "running", "superseded"]
+"""The state in which a job leaves its run in a tracker. A rollback leaves it as superseded."""
 NO_STEP = -1
 """The last step of a run without steps. It is below 0, the step at which an external model is evaluated."""
 _WANDB_FINISH_SECONDS = 20
@@ -77,8 +77,6 @@ class TrackerClient(Protocol):
 
     last_step: int
     """The last step that the tracker had when the run was opened."""
-    can_rewind: bool
-    """Whether opening the run again removes the steps after ``kept_step``, the last valid step."""
 
     def send(self, steps: Sequence[TrackedStep]) -> None:
         """Append steps to the run."""
@@ -93,8 +91,6 @@ class _TensorBoard:
     A purge marker hides the steps that an earlier attempt wrote after its checkpoint. A small file,
     ``last_step``, records the last step that was written.
     """
-
-    can_rewind = True
 
     def __init__(self, target: TrackerTarget, kept_step: int) -> None:
         folder = storage.join(target.folder, "tensorboard")
@@ -139,8 +135,8 @@ def _build_log_entry(module: Any, step: TrackedStep) -> dict[str, Any]:
 
 
 def _list_offline_runs(folder: Path, run_id: str) -> list[str]:
-    """Return the names of W&B's offline folders for a run, excluding copies that a user made."""
-    name_pattern = re.compile(rf"offline-run-[\d_]+-{re.escape(run_id)}(-\d+)?")
+    """Return the names of W&B's offline folders for a job's runs, excluding copies that a user made."""
+    name_pattern = re.compile(rf"offline-run-[\d_]+-{re.escape(run_id)}(-rollback-\d+)?(-\d+)?")
     return [path.name for path in folder.glob("wandb/offline-run-*") if name_pattern.fullmatch(path.name)]
 
 
@@ -175,45 +171,45 @@ class _Wandb:
         if self._replaced:
             time.sleep(1)  # offline folders are named by the second, and the new name must differ
         self._run = self._module.init(
-            id=target.id,
+            id=target.id + target.suffix,
             resume="allow",
             reinit="create_new",
             entity=target.options.entity or None,
             project=target.project,
             group=target.group,
-            name=target.name,
+            name=target.name + target.suffix,
             tags=target.options.tags,
             config=dict(target.config),
             allow_val_change=True,
             dir=str(folder),
             settings=settings,
         )
-        self.can_rewind = bool(self._run.offline)
-        self.last_step = NO_STEP if self.can_rewind else self._run.step - 1
+        self._is_offline = bool(self._run.offline)
+        self.last_step = NO_STEP if self._is_offline else self._run.step - 1
 
     def send(self, steps: Sequence[TrackedStep]) -> None:
         for tracked in steps:
             self._run.log(_build_log_entry(self._module, tracked), step=tracked.step, commit=True)
         # Remove the earlier offline runs only once the new one has caught up with the steps to keep.
-        while self._replaced and self.can_rewind and steps[-1].step >= self._kept_step:
+        while self._replaced and self._is_offline and steps[-1].step >= self._kept_step:
             _remove_offline_run(self._folder, self._replaced.pop())
 
     def finish(self, ending: Ending) -> None:
+        if ending == "superseded":
+            self._run.tags = (*(self._run.tags or ()), ending)
         if ending == "stopped":
             self._run.mark_preempting()
-        self._run.finish(exit_code=0 if ending in ("complete", "running") else 1)
+        self._run.finish(exit_code=0 if ending in ("complete", "running", "superseded") else 1)
 
 
 class _Trackio:
     """A client for a trackio run. trackio has no tags, and finds a run by its name."""
 
-    can_rewind = False
-
     def __init__(self, target: TrackerTarget, kept_step: int) -> None:
         self._module = importlib.import_module("trackio")
         self._run = self._module.init(
             project=target.project,
-            name=f"{target.name}-{target.id[:6]}".replace("/", "-"),
+            name=f"{target.name}-{target.id[:6]}{target.suffix}".replace("/", "-"),
             group=target.group,
             config={**target.config, "tags": list(target.options.tags)},
             resume="allow",
@@ -239,20 +235,19 @@ class _Mlflow:
     the last step that was sent.
     """
 
-    can_rewind = False
-
     def __init__(self, target: TrackerTarget, kept_step: int) -> None:
         self._entities = importlib.import_module("mlflow.entities")
         client = importlib.import_module("mlflow").MlflowClient(target.options.mlflow_uri or None)
         self._client = client
         experiment = client.get_experiment_by_name(target.project)
         experiment_id = experiment.experiment_id if experiment else client.create_experiment(target.project)
-        existing_runs = client.search_runs([experiment_id], f"tags.tokenmill_id = '{target.id}'")
-        tags = dict.fromkeys(map(_mlflow_name, target.options.tags), "true") | {"tokenmill_id": target.id}
+        run_id = target.id + target.suffix
+        existing_runs = client.search_runs([experiment_id], f"tags.tokenmill_id = '{run_id}'")
+        tags = dict.fromkeys(map(_mlflow_name, target.options.tags), "true") | {"tokenmill_id": run_id}
         if existing_runs:
             run = existing_runs[0]
         else:
-            run = client.create_run(experiment_id, tags=tags, run_name=target.name)
+            run = client.create_run(experiment_id, tags=tags, run_name=target.name + target.suffix)
         self._id = run.info.run_id
         # MLflow does not let a parameter change, but options such as the layout may change between attempts.
         # So only new parameters are logged.
@@ -284,7 +279,10 @@ class _Mlflow:
         self._client.log_batch(self._id, batch, synchronous=True)
 
     def finish(self, ending: Ending) -> None:
-        if status := {"complete": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}.get(ending):
+        if ending == "superseded":
+            self._client.set_tag(self._id, ending, "true")
+        statuses = {"complete": "FINISHED", "stopped": "KILLED", "superseded": "KILLED", "failed": "FAILED"}
+        if status := statuses.get(ending):
             self._client.set_terminated(self._id, status)
 
 

@@ -70,9 +70,10 @@ class Sender:
         if self._is_silent_for(_SILENT_SECONDS):
             self._report_outage("the tracker is not responding")
 
-    def go_back(self, step: int) -> None:
-        """Drop the steps after ``step`` from the history, as after a rollback."""
+    def go_back(self, step: int, open_client: Callable[[int], TrackerClient]) -> None:
+        """Drop the steps after ``step`` from the history, and continue in the run of ``open_client``."""
         with self._changed:
+            self._open_client = open_client
             del self._history[self._index_after(step) :]
             self._kept_step = min(self._kept_step, step)
             self._has_rolled_back = True
@@ -139,13 +140,14 @@ class Sender:
     def _open_and_send(self) -> bool:
         """Open the run, send steps, and close the run.
 
-        Returns True at the end of the job, and False if the run must be opened again to rewind it.
+        Returns True at the end of the job, and False if a run must be opened again after a rollback.
         """
         with self._changed:
+            open_client = self._open_client
             kept_step = self._kept_step
             self._has_rolled_back = False
         self._busy_since = time.monotonic()
-        client = self._open_client(kept_step)
+        client = open_client(kept_step)
         try:
             self._send_steps(client)
         except Exception:
@@ -153,16 +155,15 @@ class Sender:
                 client.finish("stopped")
             raise
         with self._changed:
-            must_rewind = self._has_rolled_back and client.can_rewind
-            ending = None if must_rewind else self._ending
-        client.finish(ending or "stopped")
+            ending = None if self._has_rolled_back else self._ending
+        client.finish(ending or "superseded")
         self.problem = ""
         return ending is not None
 
     def _send_steps(self, client: TrackerClient) -> None:
-        """Send batches of steps until the job has ended or the tracker must rewind."""
+        """Send batches of steps until the job has ended or has rolled back."""
         sent_step = client.last_step
-        while steps := self._wait_for_steps(sent_step, can_rewind=client.can_rewind):
+        while steps := self._wait_for_steps(sent_step):
             cpu_start_seconds = time.thread_time()
             client.send(steps)
             sent_step = steps[-1].step
@@ -170,11 +171,10 @@ class Sender:
             if len(steps) == _BATCH_STEPS:
                 self._pause(_IDLE_FACTOR * (time.thread_time() - cpu_start_seconds))
 
-    def _wait_for_steps(self, sent_step: int, *, can_rewind: bool) -> list[TrackedStep]:
+    def _wait_for_steps(self, sent_step: int) -> list[TrackedStep]:
         """Wait for the next batch of steps, and return it.
 
-        The batch is empty when the job has ended and all steps are sent, or when the tracker must rewind
-        first.
+        The batch is empty when the job has ended and all steps are sent, or after a rollback.
         """
         with self._changed:
             if not self._has_rolled_back:
@@ -182,13 +182,11 @@ class Sender:
             self._busy_since = None
             self._changed.wait_for(
                 lambda: (
-                    self._ending
-                    or (self._has_rolled_back and can_rewind)
-                    or self._index_after(sent_step) < len(self._history)
+                    self._ending or self._has_rolled_back or self._index_after(sent_step) < len(self._history)
                 )
             )
             self._busy_since = time.monotonic()
-            if self._has_rolled_back and can_rewind:
+            if self._has_rolled_back:
                 return []
             start = self._index_after(sent_step)
             return self._history[start : start + _BATCH_STEPS]

@@ -1,14 +1,15 @@
 """Identify a job's run in the experiment trackers, and check that a tracker can be used.
 
 ``find_target`` derives the run's id, project and name. They are the same for every attempt of the job and for
-``tokenmill sync``, so all of them continue one run.
+``tokenmill sync``, so all of them continue one run. Most trackers cannot remove steps, so each rollback
+starts another run, whose id and name end with the number of rollbacks.
 """
 
 import hashlib
 import importlib.util
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
@@ -22,6 +23,8 @@ from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
 
 __all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]
 
+_ROLLBACKS_FILE = "tracker_rollbacks.json"
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrackerTarget:
@@ -29,7 +32,7 @@ class TrackerTarget:
 
     options: TrackingConfig
     id: str
-    """The run's id in the trackers, which is the same in every attempt of the job."""
+    """The id of the job's first run in the trackers, which is the same in every attempt of the job."""
     project: str
     group: str
     name: str
@@ -38,6 +41,20 @@ class TrackerTarget:
     """The URL of a folder within the job's folder, where clients write their files."""
     may_rewind: bool = True
     """Whether to remove a tracker's steps after the last valid step, because the job will repeat them."""
+    num_rollbacks: int = 0
+    """The number of times that the job has discarded logged steps, in all its attempts."""
+
+    @property
+    def suffix(self) -> str:
+        """The ending of the current run's id and name, which is empty before the first rollback."""
+        return f"-rollback-{self.num_rollbacks}" if self.num_rollbacks else ""
+
+
+def record_rollback(target: TrackerTarget) -> TrackerTarget:
+    """Count a rollback in the job's folder, for later attempts and ``sync``, and return the new target."""
+    num_rollbacks = target.num_rollbacks + 1
+    storage.write_atomic(storage.join(target.folder, _ROLLBACKS_FILE), storage.dump_json(num_rollbacks))
+    return replace(target, num_rollbacks=num_rollbacks)
 
 
 def own_trackers(job: Job) -> list[TrackerKind]:
@@ -72,6 +89,8 @@ def find_target(
     group = options.name or run_url.rpartition("/")[2]
     # The creation time distinguishes a run from a deleted one at the same path, whose id W&B would refuse.
     digest = hashlib.sha256(f"{run_record.get('created')} {folder_name} {part}".encode(errors="replace"))
+    folder = storage.join(job_url, "progress", *(["trackers", part] if part else []))
+    rollbacks_url = storage.join(folder, _ROLLBACKS_FILE)
     return TrackerTarget(
         options=options,
         id=digest.hexdigest()[:20],
@@ -80,7 +99,8 @@ def find_target(
         group=group,
         name="/".join(filter(None, [group, job, part])),
         config=config,
-        folder=storage.join(job_url, "progress", *(["trackers", part] if part else [])),
+        folder=folder,
+        num_rollbacks=storage.read_json(rollbacks_url) if storage.exists(rollbacks_url) else 0,
     )
 
 

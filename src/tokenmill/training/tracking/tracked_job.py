@@ -17,7 +17,7 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.clients import CLIENTS, NO_STEP, Ending, TrackedStep
 from tokenmill.training.tracking.sender import Sender
-from tokenmill.training.tracking.target import TrackerTarget, find_target
+from tokenmill.training.tracking.target import TrackerTarget, find_target, record_rollback
 
 __all__ = ["TrackedJob", "send_steps", "track_job"]
 
@@ -31,10 +31,11 @@ After a stop, the next attempt sends the missing steps.
 class TrackedJob:
     """Collects a job's metrics by step, and passes them to its trackers.
 
-    Leaving it as a context manager closes the trackers' runs.
+    Leaving it as a context manager closes the trackers' runs. Only the rank that logs has a ``target``.
     """
 
-    def __init__(self, senders: Mapping[str, Sender]) -> None:
+    def __init__(self, senders: Mapping[str, Sender], target: TrackerTarget | None = None) -> None:
+        self._target = target
         self._senders = senders
         self._pending: dict[int, TrackedStep] = {}
 
@@ -82,9 +83,13 @@ class TrackedJob:
                 sender.add(steps)
 
     def go_back(self, step: int) -> None:
-        """Remove the steps after ``step`` from the trackers that support rewinding."""
-        for sender in self._senders.values():
-            sender.go_back(step)
+        """Discard the steps after ``step``. A tracker that cannot remove steps gets a new run."""
+        if self._target is None:
+            return
+        # The rollback is recorded even without senders, since `tokenmill sync` may have sent these steps.
+        self._target = record_rollback(self._target)
+        for kind, sender in self._senders.items():
+            sender.go_back(step, functools.partial(CLIENTS[kind], self._target))
 
     def end(self, ending: Ending, max_seconds: float) -> dict[str, str]:
         """Close the trackers' runs, and return the problem of each tracker that may lack steps."""
@@ -159,7 +164,7 @@ def _open_trackers(
     for kind in dict.fromkeys(kinds):
         open_client = functools.partial(CLIENTS[kind], target)
         senders[kind] = Sender(open_client, step, functools.partial(on_outage, kind))
-    return TrackedJob(senders)
+    return TrackedJob(senders, target)
 
 
 def _redact(value: Any, redact: Callable[[str], str]) -> Any:
