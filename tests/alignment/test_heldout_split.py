@@ -253,9 +253,8 @@ def test_heldout_split_defaults_depend_on_the_recipe_edition(edition, settings, 
         (chat("a", "b"), "plain", ""),
         (chat("a", "b"), CHATML_TEMPLATE, "stop_tokens=[<|im_end|>]"),
         (chat("a", "b"), "{% for m in messages %}{{ m.content }}\n{% endfor %}", "eos_token"),
-        ({"system": "Sort.", "prompt": " ", "completion": "a"}, "plain", "empty user message"),
     ],
-    ids=["none", "other token", "no token", "empty question"],
+    ids=["none", "other token", "no token"],
 )
 def test_prepare_warns_of_suspicious_rows_or_chat_template_before_the_run(tmp_path, row, template, warning):
     task = make_task(tmp_path, rows=write_rows(tmp_path / "a.jsonl", [row]))

@@ -221,7 +221,6 @@ def test_preformatted_text_row_gets_exactly_one_bos_token(text):
             "",
         ),
         ({"prompt": "Q", "completion": "A", "label": 2}, ["column label"], ""),
-        ({"prompt": "Q", "completion": "A", "label": 0}, ["column label"], "read as a class"),
         ({"prompt": "Q<s>", "completion": "A"}, [], "<s> within a message"),
         ({"text": "<|user|>Q"}, [], "<|user|> is not a token"),
     ],

@@ -67,6 +67,7 @@ def shown(kind, row, text="m.content", as_chat=True):
         ),
         ({"prompt": "1", "completion": 2}, "u:1$;a:[2$]"),
         ({"prompt": END, "completion": "2"}, f"u:{END}$;a:[2$]"),
+        ({"prompt": "1", "completion": f"2{END}\n"}, "u:1$;a:[2$]"),
         ({"text": "12"}, "$[12$]"),
     ],
 )
@@ -113,6 +114,7 @@ def test_prompt_examples_have_the_same_token_ids_as_chat_prompts():
         ("conversations", {"messages": chat("1", "2", "3", roles=("user", "user", "assistant"))}, "roles"),
         ("conversations", {"messages": chat("1", roles=["assistant"])}, "roles"),
         ("conversations", {"messages": chat("1", " ")}, "empty_answer"),
+        ("conversations", {"system": "0", "messages": chat(" ", "2")}, "empty_question"),
         ("conversations", {"messages": chat("1")}, "no_labels"),
         ("conversations", {"messages": chat("1", "2" * 40)}, "too_long"),
         ("conversations", {"messages": chat("1", "2") * 501}, "too_long"),
@@ -179,6 +181,29 @@ def test_malformed_rows_stop_the_job_unless_they_are_tolerated(small, tmp_path):
     run_task("prepare", {}, task)
     [rows] = [figure["rows"] for figure in task.report.figures if figure["title"] == "Rows"]
     assert rows == [["kept", 40], ["no_column", 1], ["too_long", 1]]
+
+
+@pytest.mark.parametrize(
+    ("changes", "message", "accepted_config", "accepted_changes"),
+    [
+        ({"context": "3"}, "lacks the column context", {}, {"context": "1"}),
+        ({"choices": ["1", "3"]}, "lacks the column choices", {"only_columns": ["prompt", "completion"]}, {}),
+        ({"images": ["a.png"]}, "lacks the column images", {}, {"images": []}),
+        ({"label": 0}, "labels are 0 and 1", {"columns": {"label": "label"}}, {}),
+        ({"completion": "<think>2"}, "3 unfinished_reasoning", {"keep_flawed_rows": True}, {}),
+    ],
+)
+def test_rows_are_refused_if_the_model_would_learn_something_else_than_they_say(
+    small, tmp_path, changes, message, accepted_config, accepted_changes
+):
+    def prepare(name, config, changes):
+        row = {"prompt": "1", "completion": "2", "label": 1}
+        rows = write_rows(tmp_path / f"{name}.jsonl", [row, *[row | changes] * 3])
+        run_job("prepare", config, tmp_path / name, **small["conversations"] | {"rows": rows})
+
+    with pytest.raises(InputError, match=message):
+        prepare("refused", {}, changes)
+    prepare("accepted", accepted_config, changes | accepted_changes)
 
 
 def test_prepare_suggests_plain_template_when_tokenizer_has_no_chat_template(tmp_path):

@@ -44,9 +44,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
-EMPTY_QUESTION_WARNING = (
-    "Some rows have an empty user message, so they train an answer without a question. Fix or remove them"
-)
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more characters per allowed token is rejected as too long without being tokenized."""
 _FOLLOWERS = {
@@ -111,6 +108,8 @@ class RowEncoder:
             left it unused.
         notes: for each remark, the number of accepted rows that it applies to.
         prompt_settings: the last row's ``PROMPT_SETTINGS``, which may be empty.
+        unread_columns: the columns that the last row has besides its prompt and answers. It is empty for a
+            row that has no prompt, or whose columns go to the reward functions.
     """
 
     def __init__(
@@ -136,6 +135,7 @@ class RowEncoder:
         self.unused = Counter[str]()
         self.notes = Counter[str]()
         self.prompt_settings: dict[str, Any] = {}
+        self.unread_columns: list[str] = []
         self._row_unused: dict[str, None] = {}
         self._row_notes: dict[str, None] = {}
 
@@ -148,13 +148,8 @@ class RowEncoder:
                 check_no_mask(row)
                 self._note(UNUSED_IDS_WARNING)
             # Only "true" and "false" say whether an answer is desirable. A number may be a class label.
-            if str(source.peek("label")).strip().lower() in ("true", "false"):
-                if not source.label():
-                    raise RowError("undesirable", "its label is false")
-            elif str(source.peek("label")) in ("0", "0.0") and not _is_text(source):
-                self._note(
-                    "label 0 is read as a class, so the row is trained on; columns: {label: label} drops it"
-                )
+            if str(source.peek("label")).strip().lower() in ("true", "false") and not source.label():
+                raise RowError("undesirable", "its label is false")
             if _is_text(source):
                 text = str(source.content("text"))
                 self._check_label_is_in(text, source.peek("label"))
@@ -225,7 +220,10 @@ class RowEncoder:
         self._row_notes = {}
         with row_errors():
             yield source
-        self.unused.update([*unused(source), *self._row_unused])
+        unused_parts = unused(source)
+        columns = [name for name in row if f"column {name}" in unused_parts]
+        self.unread_columns = [] if _is_text(source) else columns
+        self.unused.update([*unused_parts, *self._row_unused])
         self.notes.update(list(self._row_notes))
 
     def _tokenized(self, row: Row) -> Example:
@@ -241,7 +239,9 @@ class RowEncoder:
             }
             for name in filter(settings.get, settings):
                 self._row_unused[f"{name}, since the row is tokenized"] = None
-            return _example((self._check_length(tokens.ids), tokens.mask))
+            example = _example((self._check_length(tokens.ids), tokens.mask))
+        self.unread_columns = []
+        return example
 
     def _check_label_is_in(self, text: str, label: Any) -> None:
         """Raise RowError if a row seems meant for classification, but only its ``text`` would be learned."""
@@ -381,8 +381,12 @@ class RowEncoder:
             prompt = unweighted if is_prompt else unweighted[:-1]
             if not any(message["content"].strip() for message in prompt):
                 raise RowError("empty_prompt", "the prompt is empty")
-        if any(message["role"] == "user" and not message["content"].strip() for message in unweighted):
-            self._note(EMPTY_QUESTION_WARNING)
+            questions = [message["content"].strip() for message in unweighted if message["role"] == "user"]
+            if not is_prompt and not all(questions):  # an environment may complete a prompt
+                raise RowError("empty_question", "a user message is empty")
+        for message in unweighted:
+            if message["role"] == "assistant":  # the template ends the turn
+                message["content"] = self._without_stop_token(message["content"])
         self._check_size(sum(len(message["content"]) for message in unweighted))
         chat = Chat.read(unweighted, source.tools(unweighted), {**self._options, **source.options()})
         self.prompt_settings = {
@@ -397,6 +401,13 @@ class RowEncoder:
         if token:
             self._note(f"the special token {token} within a message is encoded as plain text")
         return chat
+
+    def _without_stop_token(self, answer: str) -> str:
+        """Remove a stop token from the end of an answer, where the model would learn to spell it out."""
+        for token in map(self._tokenizer.token, self._tokenizer.special.stop_ids):
+            if answer.rstrip().endswith(token) and self._special_pattern.fullmatch(token):
+                return answer.rstrip().removesuffix(token)
+        return answer
 
     def _encode_plain(self, prompt: str, answer: str) -> _Masked:
         """Tokenize a plain prompt and answer, adding an end token unless the text ends with a stop token."""

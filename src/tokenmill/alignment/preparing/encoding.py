@@ -13,13 +13,14 @@ from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.templates import choose_loss_on
 from tokenmill.alignment.preparing.truncation import describe_truncation, truncate_row
-from tokenmill.alignment.rows import (
-    EMPTY_QUESTION_WARNING,
-    RowEncoder,
-    RowError,
-    read_question,
-)
+from tokenmill.alignment.rows import RowEncoder, RowError, read_question
 from tokenmill.alignment.tokenized_rows import UNUSED_IDS_WARNING
+from tokenmill.alignment.unread_columns import (
+    ONLY_COLUMNS_OPTION,
+    UnreadLabels,
+    check_question_is_whole,
+    list_media_columns,
+)
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account, account_of, report_reading
 from tokenmill.errors import InputError
@@ -30,7 +31,12 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
-_FILTERS = ("too_long", "equal_answers", "empty_answer", "undesirable", "unfinished_reasoning")
+_FLAWS = ("equal_answers", "empty_answer", "empty_question", "unfinished_reasoning")
+"""Reasons for dropping a row that are normal in published data, up to ``_MAX_FLAWED_SHARE`` of the rows."""
+_MAX_FLAWED_SHARE = 0.2
+_MIN_COUNTED_ROWS = 10
+"""That share refers to at least this many rows, so that one flawed row in a tiny shard ends no job."""
+_FILTERS = ("too_long", "undesirable", *_FLAWS)
 """Reasons for dropping a row that are normal in published data.
 
 Any other reason makes the row count as malformed, against the job's tolerance.
@@ -45,6 +51,8 @@ _FIXES = {
     "unused_label": "to learn the labels: --prompt-column text --completion-column label; to learn the "
     "texts: --set 'jobs.JOB.config.only_columns=[text]', or only those whose label is true: "
     "--set jobs.JOB.config.columns.label=label",
+    "partial_question": "add that column's text to the prompt (images and audio are not supported); or train "
+    f"without it by listing the other columns: {ONLY_COLUMNS_OPTION}",
     "rewritten_turns": "score the whole answer as the template writes it, as TRL does: "
     "--set jobs.JOB.config.loss_on=completion",
     "text_and_ids": "list the text columns or the token columns to learn from, as in "
@@ -69,7 +77,6 @@ ROW_WARNINGS = {
     **{f"heldout_rows_with_other_{name}": text for name, text in OTHER_PROMPT_WARNINGS.items()},
     OVERLAP_COUNTER: OVERLAP_WARNING,
     "rows_with_unused_ids": UNUSED_IDS_WARNING,
-    "rows_with_empty_question": EMPTY_QUESTION_WARNING,
 }
 """The warning for each row counter. These warnings are also printed before a run starts."""
 _MAX_NAMES = 50
@@ -116,7 +123,8 @@ def encode_rows(
     ``is_given`` says that the user gave the rows for validation. Reading stops once ``is_full`` returns True.
 
     Raises:
-        InputError: too many rows were malformed. This is raised after the last row.
+        InputError: too many rows were malformed or flawed, or the rows' labels may mark bad answers. This is
+            raised after the last row.
     """
     encoder = RowEncoder(
         tokenizer,
@@ -129,6 +137,9 @@ def encode_rows(
     )
     encode = getattr(encoder, config.kind)
     named_columns = config.build_named_columns()
+    # A column of which the user has named a nested field does not count as unused.
+    nested_columns = {column.partition(".")[0] for column in config.columns.values() if "." in column}
+    labels = UnreadLabels()
     counts = Counter[str]()
     first_errors = dict[str, str]()
     for location, raw_row, num_copies in _take_rows(task, pieces, read):
@@ -140,6 +151,9 @@ def encode_rows(
                 _count_shadowed(task, named_columns, raw_row)
                 encoder.prompt_settings = dict(_NO_PROMPT_SETTINGS)
                 examples = encode(_without_learned_label(config, row))
+                unread = [name for name in encoder.unread_columns if name not in nested_columns]
+                # The other columns of a prompt's row may be meant for the reward functions.
+                check_question_is_whole(row, list_media_columns(row) if config.kind == "prompts" else unread)
                 question = find_question(config, row, location, is_given=is_given)
             if config.cuts_rows:
                 examples = _truncate(config, task, examples, encoder.notes)
@@ -149,13 +163,16 @@ def encode_rows(
             first_errors.setdefault(reason, f"row {counts.total()} of the shard ({location}): {detail}")
             continue
         counts["kept"] += 1
+        if config.kind == "conversations" and unread:
+            labels.add(_without_learned_label(config, row), location)
         yield EncodedRow(question, examples, encoder.prompt_settings, num_copies)
-    for column in config.columns.values():
-        if "." in column:  # a nested field was read, so its column does not count as unused
-            del encoder.unused[f"column {column.partition('.')[0]}"]
+    for column in nested_columns:
+        del encoder.unused[f"column {column}"]
     report_notes(task, "Not used in the rows", encoder.unused)
     report_notes(task, "Notes on the rows", encoder.notes)
     _report(task, config.kind, counts, first_errors)
+    _check_flawed_share(task, counts, first_errors)
+    labels.check()
 
 
 def _count_shadowed(task: Task, named_columns: NamedColumns, row: Row) -> None:
@@ -253,3 +270,22 @@ def _report(task: Task, kind: Kind, counts: Counter[str], first_errors: Mapping[
             got=f"{malformed.total():,}, of which {count:,} {reason}",
             fix=fix,
         )
+
+
+def _check_flawed_share(task: Task, counts: Counter[str], first_errors: Mapping[str, str]) -> None:
+    """Raise InputError if so many rows were dropped for a flaw that the rest may not represent the data."""
+    flawed = Counter({reason: counts[reason] for reason in _FLAWS})
+    share = max(_MAX_FLAWED_SHARE, task.job.tolerance.broken_share)
+    if flawed.total() <= share * max(counts.total(), _MIN_COUNTED_ROWS):
+        return
+    [(reason, count)] = flawed.most_common(1)
+    fix = "fix them; or continue without these rows: --set jobs.JOB.tolerance.broken_share=1"
+    if reason != "empty_answer":
+        fix += "; or train on them: --set jobs.JOB.config.keep_flawed_rows=true"
+    raise InputError(
+        "too many rows are flawed, and would be left out of the training",
+        where=first_errors[reason],
+        expected=f"at most {share:.3g} of {counts.total():,} rows",
+        got=f"{flawed.total():,}, of which {count:,} {reason}",
+        fix=fix,
+    )
