@@ -24,7 +24,7 @@ from tools.lib.alignment_jobs import (
     write_rows,
 )
 
-from tokenmill.alignment.comparison import summary
+from tokenmill.alignment.comparison import check_unscored, summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.checkpoint import tensor_files
@@ -299,8 +299,14 @@ def test_training_fails_if_too_many_prompts_have_no_reward(small, tmp_path, monk
         trained("rloo", small, tmp_path, rewards=[VOWELS], max_unscored_share=0.01)
 
 
+def test_comparison_fails_if_too_many_prompts_have_no_reward():
+    check_unscored("ppo", 180, 200, 0.1)
+    with pytest.raises(InputError, match="21 of 200"):
+        check_unscored("ppo", 179, 200, 0.1)
+
+
 def test_step_makes_no_update_when_the_judge_refuses_its_only_prompt(small, tmp_path, monkeypatch):
-    are_refused = iter([True, False, True, True, True, True])
+    are_refused = iter([True, False, True, True, True, True, True])
 
     def rate(_endpoint, _rubric, cases, _options, counts, _adapted):
         is_refused = next(are_refused)
@@ -315,6 +321,8 @@ def test_step_makes_no_update_when_the_judge_refuses_its_only_prompt(small, tmp_
     assert ["learning_rate" in each for each in records] == [False, True, False]
     with pytest.raises(TrainingError, match=r"(?s)step 3.*judge_refused"):  # it has learned nothing
         trained("rloo", small, tmp_path / "b", **options)
+    with pytest.raises(TrainingError, match="too many prompts"):
+        trained("rloo", small, tmp_path / "c", **options, max_unscored_share=0)
 
 
 def test_dynamic_sampling_refills_with_new_prompts(small, tmp_path, monkeypatch):

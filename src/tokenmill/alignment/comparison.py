@@ -42,12 +42,14 @@ from tokenmill.executors.planning.estimate import EstimateRequest, checker, esti
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
+from tokenmill.training.option_effects import execution
 from tokenmill.training.parallel_model import evaluation_mode
 
 __all__ = ["ComparisonConfig", "run"]
 
 _START = "checkpoint"
 """Name of the input that holds the starting model."""
+_MIN_COUNTED_PROMPTS = 100
 Records = list[dict[str, Any]]
 
 
@@ -61,10 +63,13 @@ class ComparisonConfig(ScoredSampling):
     """Maximum number of held-out prompts to compare the models on."""
     environment: EnvironmentConfig | None = added(None)  # noqa: RUF009 - a field
     """Tools that the models can call over several turns. Null: an answer is a single turn."""
+    max_unscored_share: float = execution(added(0.1))
+    """Share of the prompts, or of 100 if there are fewer, that may be left out for lack of a reward."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_range(self, "max_prompts", above=0, finite=True)
+        check_range(self, "max_unscored_share", at_least=0, at_most=1)
 
     def _check_rewards(self) -> None:
         check_rewards(self.rewards, self.environment)
@@ -103,7 +108,7 @@ def run(config: ComparisonConfig, task: Task) -> None:
     The job runs as one shard (``mode: whole``).
 
     Raises:
-        InputError: fewer than two held-out prompts have rewards.
+        InputError: fewer than two held-out prompts have rewards, or too many have none.
         TaskStopped: the task was asked to stop. The answers of finished models are kept.
     """
     with open_session(config, task) as session:
@@ -120,6 +125,8 @@ def run(config: ComparisonConfig, task: Task) -> None:
     for label, names in [("start", (_START,)), *config.models.items()]:
         seeds = [samples[name] for name in names]
         scores = summary(seeds, samples[_START], config.num_samples)
+        num_prompts = len(samples[_START]) // config.num_samples
+        check_unscored(label, scores["num_prompts"], num_prompts, config.max_unscored_share)
         rows.append({"model": label, **scores} | _costs(task, names))
     with task.output("comparison/table.json") as file:
         file.write(storage.dump_json(rows, indent=1))
@@ -145,6 +152,20 @@ def run(config: ComparisonConfig, task: Task) -> None:
             "Reward, with its 95 % interval", columns=["reward", "tokens", "prompts"], rows=[cells]
         )
         _report_terms(task, [row | {"model": "mean"}])
+
+
+def check_unscored(label: str, num_scored: int, num_prompts: int, max_share: float) -> None:
+    """Raise InputError if so many prompts lack a reward that the others would flatter the model ``label``."""
+    num_unscored = num_prompts - num_scored
+    if num_unscored > max_share * max(num_prompts, _MIN_COUNTED_PROMPTS):
+        raise InputError(
+            "too many prompts are left out of the comparison, since one of their answers has no reward",
+            where=f"model {label}",
+            expected=f"at most max_unscored_share = {max_share:g} of the prompts",
+            got=f"{num_unscored:,} of {num_prompts:,}",
+            fix="see the warnings in the job's log; or compare on the other prompts: "
+            "--set jobs.JOB.config.max_unscored_share=1",
+        )
 
 
 def _report_terms(task: Task, rows: Sequence[Mapping[str, Any]]) -> None:

@@ -39,7 +39,6 @@ from tokenmill.alignment.reinforcement.diagnosis import (
     diagnose,
     record_episodes,
 )
-from tokenmill.alignment.reinforcement.episodes import list_episodes
 from tokenmill.alignment.reinforcement.experience import (
     Experience,
     advantages_of,
@@ -377,7 +376,7 @@ class OnPolicy:
             rewards.append(round_rewards_pk[is_known])
             term_means.append(round_means)
             counts.update(self._rewards.counts, unscored_prompts=int((~is_known).sum()))
-            self._check_unscored(sampled, is_known, number, step)
+            self._check_unscored(is_known, number, step)
             rewards_pk = torch.cat(rewards)
             # A prompt is useful if its answers do not all have the same reward.
             useful = (rewards_pk != rewards_pk[:, :1]).any(dim=1).nonzero()[:, 0].tolist()
@@ -393,7 +392,7 @@ class OnPolicy:
         if config.dynamic_sampling:  # the extra batches of all steps so far
             self.state["num_refills"] = number - step
         # Skip a step that the judge has refused instead of failing, since a resumed job would meet the same
-        # refusal. The judge's max_refused_share limits the number of such steps.
+        # refusal. max_unscored_share limits the number of such steps.
         if rewards_pk.numel() < 2 and counts[JUDGE_REFUSED] and not self._has_learned_nothing(step):
             return [], rewards_pk[:0], metrics
         if not self._distills:
@@ -409,17 +408,13 @@ class OnPolicy:
         kept = (useful or list(range(len(examples))))[:num_wanted]
         return [examples[index] for index in kept], rewards_pk[kept], metrics
 
-    def _check_unscored(self, sampled: Sequence[Example], is_known: Tensor, number: int, step: int) -> None:
+    def _check_unscored(self, is_known: Tensor, number: int, step: int) -> None:
         """Count the prompts of the batch ``number`` that have no reward. Too many raise TrainingError."""
-        num_unscored = sum(
-            not known and not any(episode.has_failed for episode in list_episodes([example]))
-            for example, known in zip(sampled, is_known.tolist(), strict=True)
-        )
-        num_unscored -= self._rewards.counts[JUDGE_REFUSED]  # each refusal explains at most one prompt
-        if num_unscored <= 0:
+        num_unscored = int((~is_known).sum())
+        if not num_unscored:
             return
         total = self.state["num_unscored"] = self.state.get("num_unscored", 0) + num_unscored
-        num_prompts = number * len(sampled)
+        num_prompts = number * len(is_known)
         share = self._config.max_unscored_share
         if total > share * max(num_prompts, _MIN_COUNTED_PROMPTS):
             raise TrainingError(
@@ -427,8 +422,9 @@ class OnPolicy:
                 where=f"step {step}",
                 expected=f"at most max_unscored_share = {share:g} of the prompts",
                 got=f"{total:,} of {num_prompts:,}",
-                fix="look for rows without an answer, reward functions that all return None, and warnings in "
-                "the job's log; or train on the other prompts: --set jobs.JOB.config.max_unscored_share=1",
+                fix="look for rows without an answer, reward functions that all return None, and failed "
+                "episodes or a judge's refusals in the job's log; or train on the other prompts: "
+                "--set jobs.JOB.config.max_unscored_share=1",
             )
 
     def _has_learned_nothing(self, step: int) -> bool:

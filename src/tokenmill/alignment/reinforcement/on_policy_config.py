@@ -163,7 +163,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     max_unscored_share: float = execution(added(0.1))
     """Share of all prompts so far, or of the first 100, that may be left out for lack of a reward.
 
-    Failed episodes and a judge's refusals do not count, since they have their own limits.
+    This includes the prompts with a failed episode, or with an answer that a judge has refused.
     """
     rollouts: RolloutOptions = field(default_factory=RolloutOptions)
     """Options for sampling in a separate array job."""
