@@ -11,6 +11,7 @@ from tokenmill.cli import app
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.exported_prompt import build_tokenizer_files
+from tokenmill.training.checkpointing.tokenizer_class import with_exact_class
 
 
 def build_files(*, has_digits=True, name="GPT2Tokenizer"):
@@ -24,14 +25,15 @@ def build_files(*, has_digits=True, name="GPT2Tokenizer"):
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
-    ("family", "name"), [("llama", "PreTrainedTokenizerFast"), ("phi3", "GPT2Tokenizer")]
+    ("family", "given", "name"),
+    [("llama", "LlamaTokenizerFast", "PreTrainedTokenizerFast"), ("phi3", "GPT2Tokenizer", "GPT2Tokenizer")],
 )
-def test_exported_tokenizer_gives_the_ids_of_tokenizer_json_in_transformers(tmp_path, family, name):
+def test_exported_tokenizer_gives_the_ids_of_tokenizer_json_in_transformers(tmp_path, family, given, name):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.AutoConfig.for_model(family, vocab_size=4, pad_token_id=3, eos_token_id=3, **sizes)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "in")
-    for file, data in build_files().items():
+    for file, data in build_files(name=given).items():
         (tmp_path / "in" / file).write_bytes(data)
     done = CliRunner().invoke(app, ["export", f"{tmp_path}/in", f"{tmp_path}/out"])
     assert done.exit_code == 0, done.output
@@ -39,11 +41,27 @@ def test_exported_tokenizer_gives_the_ids_of_tokenizer_json_in_transformers(tmp_
     assert json.loads((tmp_path / "out/tokenizer_config.json").read_text())["tokenizer_class"] == name
 
 
-@pytest.mark.parametrize(
-    ("options", "is_exact"), [({}, False), ({"has_digits": False}, True), ({"name": "Qwen2Tokenizer"}, True)]
-)
+@pytest.mark.parametrize(("options", "is_exact"), [({}, False), ({"has_digits": False}, True)])
 def test_tokenizer_files_are_exported_unchanged_for_older_jobs_and_unaffected_classes(options, is_exact):
     files = build_files(**options)
     tokenizer = Tokenizer(files.pop("tokenizer.json"), files=files)
     written = build_tokenizer_files(tokenizer, PromptDefaults(), is_exact=is_exact)
     assert written == {"tokenizer.json": tokenizer.data, **tokenizer.companions()}
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("name", ["GPT2Tokenizer", "Qwen2Tokenizer", "GemmaTokenizer"])
+def test_tokenizer_class_is_kept_only_for_the_steps_that_it_builds(name):
+    transformers = pytest.importorskip("transformers", minversion="5")
+    config = {"tokenizer_class": name}
+    own_file = getattr(transformers, name)().backend_tokenizer.to_str().encode()
+    assert with_exact_class(config, own_file) == config
+    assert with_exact_class(config, build_files()["tokenizer.json"]) != config
+
+
+def test_begin_token_that_only_llamas_class_adds_is_written_into_the_tokenizer_file():
+    config = {"tokenizer_class": "LlamaTokenizerFast", "bos_token": "<|endoftext|>", "add_bos_token": True}
+    files = {"tokenizer_config.json": json.dumps(config).encode()}
+    tokenizer = Tokenizer(build_files()["tokenizer.json"], files=files)
+    written = build_tokenizer_files(tokenizer, PromptDefaults(), is_exact=True)
+    assert tokenizers.Tokenizer.from_buffer(written["tokenizer.json"]).encode("1").ids == [3, 1]

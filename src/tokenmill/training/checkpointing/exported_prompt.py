@@ -19,6 +19,7 @@ from tokenmill.tokens.special import CONFIG_NAME, MULTIMODAL_NAME, TOKENIZER_NAM
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.pretrained_config import files_of
 from tokenmill.training.checkpointing.processor import list_processor_templates
+from tokenmill.training.checkpointing.tokenizer_class import with_begin_tokens, with_exact_class
 
 __all__: list[str] = []
 
@@ -135,26 +136,15 @@ def build_tokenizer_files(
 ) -> dict[str, bytes]:
     """Return the contents of an export's tokenizer files by name, with the defaults in the chat templates.
 
-    With ``is_exact``, the class ``GPT2Tokenizer`` is replaced if transformers would tokenize differently with
-    it.
+    With ``is_exact``, the tokenizer's class is replaced if transformers might tokenize differently with it.
     """
     files = files_of(tokenizer)
     files.pop(MULTIMODAL_NAME, None)
     if files:
         config = json.loads(files[CONFIG_NAME])
-        if is_exact and _class_overrides_steps(config.get("tokenizer_class"), files[TOKENIZER_NAME]):
-            config["tokenizer_class"] = "PreTrainedTokenizerFast"
+        if is_exact and tokenizer is not None:
+            if str(config["tokenizer_class"]).startswith("Llama"):
+                files[TOKENIZER_NAME] = with_begin_tokens(tokenizer)
+            config = with_exact_class(config, files[TOKENIZER_NAME])
         files[CONFIG_NAME] = dump_config(config, defaults)
     return files
-
-
-def _class_overrides_steps(class_name: object, data: bytes) -> bool:
-    """Return whether transformers 5 would replace a tokenizer's normalizer or pre-tokenizer with GPT-2's."""
-    if class_name not in ("GPT2Tokenizer", "GPT2TokenizerFast"):
-        return False
-    steps = json.loads(data)
-    pre_tokenizer = steps.get("pre_tokenizer") or {}
-    splits_like_gpt2 = (
-        pre_tokenizer.get("type") == "ByteLevel" and pre_tokenizer.get("use_regex") is not False
-    )
-    return bool(steps.get("normalizer")) or not splits_like_gpt2

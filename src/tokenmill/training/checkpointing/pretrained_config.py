@@ -95,10 +95,10 @@ class ModelExportConfig:
     ``modelfile`` puts them only into Ollama's Modelfile. ``none`` leaves them out.
     """
     exact_tokenizer: bool = added(False)
-    """Replace the class ``GPT2Tokenizer`` in an exported folder if it would change the tokenization.
+    """Replace the tokenizer's class in an exported folder if it might change the tokenization.
 
-    With that class, transformers 5 skips steps of some ``tokenizer.json`` files, such as SmolLM2's. New runs
-    set this to true.
+    With a model's own class, transformers 5 skips steps of some ``tokenizer.json`` files, such as SmolLM2's.
+    New runs set this to true.
     """
     context_len: int = added(0)
     """Context length that the export declares. 0 uses the length that the model was trained on."""
