@@ -15,12 +15,14 @@ from tools.lib.alignment_jobs import files, metrics_of, run_job, write_model, wr
 from typer.testing import CliRunner
 
 from tokenmill.alignment.adapter_card import build_card
+from tokenmill.alignment.new_tokens import choose_tokenizer
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.tensor_files import Box, open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
 from tokenmill.models.presets import preset
 from tokenmill.tokens.files import load_tokenizer, plain_name
+from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig
 
@@ -229,3 +231,12 @@ def test_rl_uses_the_model_with_added_tokens_as_its_kl_reference(tmp_path):
     outputs = run_job("tokenmill.alignment.reinforcement.on_policy.run", config, tmp_path / "rl", **inputs)
     first, second = (abs(record["kl"]) for record in metrics_of(outputs)[-2:])
     assert first < 1e-5 < second
+
+
+def test_adapter_is_refused_if_its_template_writes_a_token_without_an_embedding():
+    base = train(["a b"], vocab_size=260)
+    backend = base.backend()
+    backend.add_special_tokens(["<turn>"])
+    own = Tokenizer(backend.to_str().encode(), files={"chat_template.jinja": b"<turn>{{ messages }}"})
+    with pytest.raises(IdentityError, match="<turn>"):
+        choose_tokenizer(base, own, base.vocab_size)

@@ -86,7 +86,7 @@ def choose_tokenizer(base: Tokenizer, own: Tokenizer | None, num_rows: int) -> t
     model's tokenizer file is kept unless the tokens differ, since token shards refer to it by its digest.
 
     Raises:
-        IdentityError: the merged model would lack a stop token of the adapter.
+        IdentityError: the merged model would lack a stop token of the adapter, or a token of its template.
     """
     if own is None:
         return base, []
@@ -105,7 +105,15 @@ def choose_tokenizer(base: Tokenizer, own: Tokenizer | None, num_rows: int) -> t
         )
     warnings = []
     if own.vocab_size > base.vocab_size:
-        added = show_tokens(map(own.token, range(base.vocab_size, own.vocab_size)))
+        omitted = [own.token(token_id) for token_id in range(base.vocab_size, own.vocab_size)]
+        if markers := [token for token in omitted if token in own.special.chat_template]:
+            raise IdentityError(
+                "the adapter has no embeddings for tokens that its chat template writes",
+                got=show_tokens(markers),
+                fix="pass the model that the adapter was trained on; or, to keep the model's own template, "
+                "remove the tokenizer's files from the adapter's folder",
+            )
+        added = show_tokens(omitted)
         warnings.append(f"the adapter has no embeddings for its added tokens {added}, so they are omitted")
     return with_chat_format_of_adapter(base, own), warnings
 
