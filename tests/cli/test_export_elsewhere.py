@@ -268,7 +268,7 @@ def test_upload_to_a_public_repository_requires_the_public_flag(tuned, tmp_path,
     ("flags", "is_published", "said"),
     [
         ("", True, "can read the repository"),
-        ("--public", False, "left out of a public upload"),
+        ("--public --format ollama", False, "left out of a public upload"),
         ("--public --trained-prompt --format gguf", True, "can read the repository"),
         ("--no-trained-prompt --format ollama", False, ""),
     ],

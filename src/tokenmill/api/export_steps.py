@@ -263,8 +263,7 @@ def _decide_on_prompt(
     has_text = any(value and not isinstance(value, int | float) for value in values)
     if not request.is_upload or not (has_text or has_edited_defaults(tokenizer)):
         return "template"
-    # Scripts may rely on earlier releases, which published these texts only in a Modelfile.
-    is_withheld = wants_prompt is None and request.options.public and request.kind != "ollama"
+    is_withheld = wants_prompt is None and request.options.public
     typer.echo(_WITHHELD_PROMPT if is_withheld else _PUBLISHED_PROMPT, err=True)
     return "none" if is_withheld else "template"
 
