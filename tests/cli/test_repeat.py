@@ -166,7 +166,7 @@ def test_repeat_uses_the_module_versions_that_produced_the_results_not_later_edi
     assert "instead of its stored copies" in refused.output
 
 
-def test_a_run_that_was_fixed_and_resumed_is_repeated_with_the_fix(package, caplog):
+def test_a_run_that_was_fixed_and_resumed_is_repeated_with_the_fix_only_on_request(package):
     save = '    Path(task.job_url, "progress/step-1").mkdir(parents=True, exist_ok=True)\n'
     (package / "entry.py").write_text(f"{ENTRY}{save}    raise ValueError('a bug')\n")
     mill("run mine.yaml --run-dir run --set jobs.first.resources.max_attempts=1", 1)
@@ -174,14 +174,13 @@ def test_a_run_that_was_fixed_and_resumed_is_repeated_with_the_fix(package, capl
     mill("resume run")
     (package / "entry.py").write_text(f"{ENTRY}    raise ValueError('too late to count')\n")
     mill("resume run")
-    caplog.clear()
-    mill("repeat run")
+    assert "another version of lost_idea/entry.py" in mill("repeat run", 1).output
+    mill("repeat run --use-new-inputs")
     assert read_result("run-repeat") == "in++"
-    assert "job first started and finished with different versions of lost_idea/entry.py" in caplog.text
-    assert "job second started and finished" not in caplog.text
+    mill("repeat run --run-dir second --reuse first")
 
 
-def test_repeat_prefers_fixed_modules_over_older_versions_stored_for_a_finished_job(package, caplog):
+def test_repeat_prefers_fixed_modules_over_older_versions_stored_for_a_finished_job(package):
     (package / "entry.py").write_text(f"from lost_idea import keys\n{ENTRY}")
     (package / "late.py").write_text(f"{ENTRY}    raise ValueError('a bug')\n")
     Path("mine.yaml").write_text(
@@ -191,9 +190,9 @@ def test_repeat_prefers_fixed_modules_over_older_versions_stored_for_a_finished_
     for name, text in {"entry.py": ENTRY, "late.py": ENTRY, "keys.py": "a = 1"}.items():
         (package / name).write_text(text)
     mill("resume run")
-    mill("repeat run")
+    assert "another version of lost_idea/entry.py" in mill("repeat run", 1).output
+    mill("repeat run --use-new-inputs")
     assert read_result("run-repeat") == "in++"
-    assert "several versions of lost_idea/entry.py" in caplog.text
 
 
 def test_dynamically_imported_user_module_is_stored_for_repeat(package):
@@ -348,7 +347,7 @@ def test_repeated_training_gives_the_same_weights_after_its_custom_layer_code_is
 
 
 @pytest.mark.slow
-def test_repeat_reports_that_training_was_extended_and_its_export_finds_the_tokenizer(caplog):
+def test_repeat_reports_that_training_was_extended_and_its_export_finds_the_tokenizer():
     rng = random.Random(0)
     rows = [{"text": "".join(rng.choices("abcdefgh  ", k=500))} for _ in range(200)]
     Path("texts.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -367,9 +366,9 @@ def test_repeat_reports_that_training_was_extended_and_its_export_finds_the_toke
     change = "until step 5, num_steps was 5; until step 8, num_steps was 8"
     assert f"train: {change}" in mill("record copy").stdout
     assert f"DIFFER from the original's.\nThe original was changed during its training: {change}." in (
-        mill("repeat copy").stdout
+        mill("repeat copy --use-new-inputs").stdout
     )
-    assert change in caplog.text
+    assert "would not reproduce this job" in mill("repeat copy --run-dir refused", 1).output
 
     # The repeated run uses the original's tokenizer.
     mill("export copy-repeat exported")

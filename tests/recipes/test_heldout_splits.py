@@ -54,11 +54,17 @@ def test_a_split_that_the_user_names_is_read(folder, caplog, path):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("paths", [["*.csv"], ["train.csv", "test.csv"]])
-def test_explicitly_listed_test_split_files_are_read_with_a_warning(folder, caplog, paths):
-    texts = tuple(f"{folder}/{path}" for path in paths)
+def test_glob_skips_the_test_split_unless_all_splits_are_asked_for(folder):
+    (text,) = load_inputs("dedup", f"inputs.documents={folder}/*.csv")["documents"]
+    assert [file.url for file in list_input(text)] == [f"{folder}/train.csv"]
+    (text,) = load_inputs("dedup", f"inputs.documents={folder}/*.csv#split=all")["documents"]
+    assert len(list_input(text)) == 3
+
+
+def test_explicitly_listed_test_split_files_are_read_with_a_warning(folder, caplog):
+    texts = (f"{folder}/train.csv", f"{folder}/test.csv")
     assert load_inputs("dedup", f"inputs.documents={list(texts)}")["documents"] == texts
-    assert "named like a test or validation split are read: test.csv" in caplog.text
+    assert "named like a test or validation split: test.csv" in caplog.text
 
 
 def test_code_recipe_skips_test_split_files_but_not_repository_named_test(folder, tmp_path):

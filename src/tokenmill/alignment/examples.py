@@ -9,6 +9,7 @@ writes one file per split, with a header line and then one example per line::
 
 import bisect
 import functools
+import hashlib
 import itertools
 from array import array
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -47,6 +48,8 @@ Kind = Literal["conversations", "preferences", "labelled", "prompts"]
 Order = Callable[[int], npt.NDArray[np.int64]]
 """A function that returns the order of all examples in an epoch, replacing the plain shuffle."""
 SPLITS = ("train", "heldout")
+_DESCRIBED_EXAMPLES = 32
+_DESCRIBED_PROMPT_TOKENS = 16
 _BLOCK_BYTES = 2**26
 """Size of the blocks into which files are split when ranks share the work of indexing them.
 
@@ -424,6 +427,15 @@ class Examples:
         """Return at most ``count`` examples, evenly spaced over the split."""
         count = min(count, len(self))
         return self.read(index * len(self) // count for index in range(count))
+
+    def describe(self) -> str:
+        """Return the number of examples and a checksum of a sample, by which a resumed job notices others."""
+        # The start of a prompt is left out, since a chat template may put today's date there.
+        digest = hashlib.sha256()
+        for example in self.spread(_DESCRIBED_EXAMPLES):
+            digest.update(orjson.dumps(example.prompt[-_DESCRIBED_PROMPT_TOKENS:]))
+            digest.update(orjson.dumps([answer.ids for answer in example.answers]))
+        return f"{len(self):,} examples with the checksum {digest.hexdigest()[:12]}"
 
     def batch(self, step: int, size: int, seed: int, *, drop_last: bool = False) -> list[Example]:
         """Return the examples of a step. Steps count from 1, and every epoch is shuffled differently."""

@@ -22,7 +22,12 @@ from tokenmill.models.tuning import Fingerprint
 from tokenmill.run_folder.starts import TrainingStart, record_start
 from tokenmill.training.checkpointing.branch import check_optimizer_kind, check_steps_left
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
-from tokenmill.training.checkpointing.resumed import inherit_records, open_resumed
+from tokenmill.training.checkpointing.resumed import (
+    DATA_COUNTER,
+    inherit_records,
+    open_resumed,
+    refuse_other_data,
+)
 from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import with_current_rules
 from tokenmill.training.option_effects import list_execution_options
@@ -82,7 +87,9 @@ class Saver:
             self.progress.carried_from = model.source
         self.task_metrics = TaskMetrics(config, session, model, tuning)
         self.assessor = None
+        self._sources: dict[str, str] = {}
         if isinstance(method, Assessed):
+            self._sources["examples"] = session.on_first(method.subject.train.describe)
             self.assessor = Assessor(
                 session, method, method.updaters[0], method.num_steps, self.task_metrics.selection
             )
@@ -151,6 +158,7 @@ class Saver:
                     where=opened.url,
                     fix="pass the --model that the checkpoint was trained with",
                 )
+        refuse_other_data(self._task, opened, self._sources)
         check_steps_left(opened.state, self._method.num_steps, opened.url)
         check_optimizer_kind(opened.state, self._config.optimizer.kind, opened.url)
 
@@ -167,6 +175,7 @@ class Saver:
         self.saved_step = step
         counters = {"method": method.state, "updaters": [updater.counters() for updater in method.updaters]}
         counters |= self._origin()
+        counters[DATA_COUNTER] = self._sources
         if self._base:
             counters[_BASE_COUNTER] = asdict(self._base)
         if self.assessor and isinstance(method, Assessed):

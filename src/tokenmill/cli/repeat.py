@@ -1,7 +1,6 @@
 """The ``tokenmill repeat`` command, which reproduces a run in a new folder and compares the results."""
 
 import contextlib
-import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, releasing, start_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
-from tokenmill.api.repetition.changed_trainings import describe_changed_trainings
+from tokenmill.api.repetition.changed_trainings import describe_changed_trainings, refuse_changed_jobs
 from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_options
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
@@ -37,8 +36,6 @@ from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
 __all__: list[str] = []
-
-_log = logging.getLogger("tokenmill.driver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +98,8 @@ def repeat(
         if not manner.dry_run:
             serve_torchrun_rank(placement, new_url)
         recipe = _load_recipe(run_url, new_url, manner)
-        _warn_of_changed_trainings(run_url, recipe)
+        if not manner.use_new_inputs:
+            refuse_changed_jobs(run_url, recipe, software.modules)
         if placement.site:
             site = site_of(make_executor(placement, only_look=True))
             repeating.refuse_hidden_modules(software, recipe.jobs, site_folders(site))
@@ -136,18 +134,6 @@ def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:
     if not manner.dry_run:
         save_options(new_url, options)
     return recipe
-
-
-def _warn_of_changed_trainings(run_url: str, recipe: Recipe) -> None:
-    changes = describe_changed_trainings(run_url)
-    for job in recipe.jobs:
-        if job.name in changes:
-            _log.warning(
-                "job %s was changed during its training (%s). It is repeated with its last options from "
-                "the first step on, so its weights may differ",
-                job.name,
-                changes[job.name],
-            )
 
 
 def _describe_weight_comparison(

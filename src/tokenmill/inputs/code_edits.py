@@ -16,6 +16,7 @@ from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.script_history import is_written_by_run
+from tokenmill.executors.frozen.unfrozen import is_unfrozen
 from tokenmill.run_folder.changes import describe_changes, is_fresh, list_changed_modules, read_last_modules
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, code_key, lay_out
@@ -47,7 +48,7 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
             changed_files = script.list_changes() + script.list_doubtful_files() if folder.done() else []
         else:
             digests = _omit_written_files(
-                modules.digests(job, recipe.jobs), modules, run_url, nodes[job.name]
+                finder.digest_code(job, recipe.jobs), modules, run_url, nodes[job.name]
             )
             if not digests:
                 continue
@@ -142,7 +143,8 @@ def _choose_label(
         return lay_out(with_label(recipe, job.name, label), run_url)[job.name].folder
 
     # Data files are no part of a label, so that the labels of stored runs are found again.
-    code = [pair for pair in digests.items() if pair[0].endswith(".py") or pair[0].startswith("__main__.")]
+    frozen = [pair for pair in digests.items() if not is_unfrozen(pair[0])]
+    code = [pair for pair in frozen if pair[0].endswith(".py") or pair[0].startswith("__main__.")]
     digest = hashlib.sha256(storage.dump_json(sorted(code))).hexdigest()
     # Do not return to earlier results outside the run, because later code may have overwritten them.
     if not (job.kind.writes_outside or job.kind.role == "script"):

@@ -8,6 +8,8 @@ This implements the input options ``#config=`` and ``#split=``. It finds the sam
     the files' names     see ``split_names``
 """
 
+import glob
+import itertools
 import json
 import logging
 import os
@@ -76,6 +78,19 @@ def open_folder(location: str, files: Sequence[FileInfo]) -> DatasetFolder | Non
     first_path = next(iter(by_path))
     url = by_path[first_path].url.removesuffix(f"/{first_path}")
     return DatasetFolder(url=url, where=location, list_below=list_below)
+
+
+def open_matches(location: str, files: Sequence[FileInfo]) -> DatasetFolder | None:
+    """Return a ``DatasetFolder`` of a folder's files, or of the files that a glob has matched.
+
+    The folder of ``data/*/*.csv`` is ``data``. Returns None if the location is a file, or has no files.
+    """
+    if folder := open_folder(location, files):
+        return folder
+    if not glob.has_magic(location):
+        return None
+    fixed_parts = itertools.takewhile(lambda part: not glob.has_magic(part), location.split("/"))
+    return open_folder("/".join(fixed_parts) or ".", files)
 
 
 def _plain_path(url: str) -> str:

@@ -148,13 +148,14 @@ def list_whole_path(location: str, options: InputOptions) -> list[FileInfo]:
 def _list_splits(location: str, options: InputOptions) -> list[FileInfo]:
     """Return the files of the selected splits of a data set in a folder, in any storage."""
     # deferred: they need fsspec and urllib
-    from tokenmill.listing.dataset_splits import list_chosen_files, open_folder
+    from tokenmill.listing.dataset_splits import list_chosen_files, open_folder, open_matches
     from tokenmill.listing.heldout_files import find_heldout_files
 
     files = list_whole_path(location, options)
     if not files:
         return []
-    folder = open_folder(location, files)
+    names_split = options.config or options.split not in ("", ALL_SPLITS)
+    folder = open_folder(location, files) if names_split else open_matches(location, files)
     if folder is None:
         raise ConfigError(
             "#config and #split apply only to a data set, and this input is not a folder",

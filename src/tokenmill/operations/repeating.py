@@ -30,7 +30,7 @@ from tokenmill.executors.frozen.software import (
     locate_archive,
     restore_modules,
 )
-from tokenmill.run_folder.changes import describe_changes, read_last_modules, read_modules
+from tokenmill.run_folder.changes import describe_changes, read_last_modules
 from tokenmill.run_folder.compatibility import record_repeated_revisions
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import find_original, folders_of
@@ -60,25 +60,7 @@ def choose_software(run_url: str) -> RunSoftware:
             "the run has recorded neither versions nor modules, so it is repeated with the installed ones"
         )
         return software
-    # Warn about each job whose modules were edited between its start and its end.
-    for job, folder in folders.items():
-        if changed := _list_edited(read_modules(folder), last_modules[job]):
-            _log.warning(
-                "job %s started and finished with different versions of %s. All its work is repeated with "
-                "the later code, so results may differ",
-                job,
-                describe_changes(changed),
-            )
-    # Warn if the chosen entry is not the only software that the run has used.
-    edited_modules = sorted(
-        {name for digests in last_modules.values() for name in _list_edited(digests, software.modules)}
-    )
-    if edited_modules:
-        _log.warning(
-            "the run's jobs had several versions of %s, but all are repeated with one version",
-            describe_changes(edited_modules),
-        )
-    elif len(entries) > 1:
+    if len(entries) > 1:
         _log.warning(
             "the run was continued with %s, which `tokenmill record` lists", _describe_continuation(entries)
         )
@@ -133,11 +115,6 @@ def _match_software(
     used_modules = {name_and_digest for digests in job_digests for name_and_digest in digests.items()}
     # The entries are reversed so that the latest one wins a tie.
     return max(reversed(entries[min_index:]), key=lambda entry: len(used_modules & entry.modules.items()))
-
-
-def _list_edited(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
-    """Return the modules that are in both ``before`` and ``after`` but have different digests."""
-    return sorted(name for name, digest in before.items() if after.get(name, digest) != digest)
 
 
 def _list_differences(before: RunSoftware, now: RunSoftware) -> list[str]:

@@ -152,6 +152,10 @@ class TrainingData:
         """Number of tokens in each source of the mixture."""
         return {name: sum(shard.num_tokens for shard in shards) for name, shards in self._sources.items()}
 
+    def describe_sources(self) -> dict[str, str]:
+        """Return the size of each source, by which a resumed job notices other data."""
+        return {name: f"{num_tokens:,} tokens" for name, num_tokens in self.source_tokens.items()}
+
     def heldout_of(self, name: str) -> Stream:
         """Open the input ``name`` as held-out text. Raises ConfigError if it uses another tokenizer."""
         shards = self._open(name)

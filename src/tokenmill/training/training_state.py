@@ -41,7 +41,12 @@ from tokenmill.training.checkpointing.previous_run import (
     find_previous_run,
     find_successor,
 )
-from tokenmill.training.checkpointing.resumed import inherit_records, open_resumed
+from tokenmill.training.checkpointing.resumed import (
+    DATA_COUNTER,
+    inherit_records,
+    open_resumed,
+    refuse_other_data,
+)
 from tokenmill.training.checkpointing.saving import LocalTensor
 from tokenmill.training.checkpointing.start_model import check_places
 from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_files
@@ -115,6 +120,7 @@ class TrainingState:
         """Return the non-tensor state for a checkpoint. ``restore_counters`` reads it back."""
         counters = self._learner.counters() | self._data.counters() | self.comparison.counters()
         counters |= self.bigram_start.counters() | self._callbacks.counters()
+        counters[DATA_COUNTER] = self._data.describe_sources()
         if self._ancestors:
             counters[ANCESTORS] = list(self._ancestors)
         return counters | {"begun_after": self.batches.begun_after}
@@ -175,6 +181,7 @@ class TrainingState:
         if continued:
             return self._continue(tensor_files.open_folder(continued.url), continued.lineage)
         if resumed:
+            refuse_other_data(self._task, resumed, self._data.describe_sources())
             return self._continue(resumed, self._list_ancestors(resumed.state))
 
         # There is nothing to continue, so start from scratch or from the input `checkpoint`.

@@ -69,12 +69,23 @@ def test_unfinished_training_run_can_be_evaluated_by_its_run_name():
     assert names == {"step-000004", "step-000008", "step-000010"}
 
 
+def test_unfinished_run_is_no_model_for_new_data_until_its_step_is_named():
+    command = "run batch --data docs.jsonl -o answers --dry-run --model"
+    assert "name its newest checkpoint: run@10" in tokenmill(f"{command} run", code=1)
+    tokenmill(f"{command} run@10")
+
+
 def test_checkpoint_in_use_by_a_command_survives_resume_and_gc():
     url = resolve_model("run").url
     tokenmill("resume run")
     tokenmill("gc run")
     assert tensor_files.open_folder(url).state.step == 10
     assert tensor_files.list_steps(url.rpartition("/")[0])[:3] == [4, 8, 10]
+
+
+def test_resume_from_checkpoint_refuses_other_tokens():
+    command = f"{TRAIN} -o again --resume-from-checkpoint run@8 --set heldout_share=0.5"
+    assert "the checkpoint was trained on other data" in tokenmill(command, code=1)
 
 
 def test_resume_from_checkpoint_inherits_the_seed_and_reproduces_the_weights():

@@ -88,6 +88,14 @@ def test_resuming_after_stop_rewind_or_copy_gives_weights_of_an_uninterrupted_ru
     torch.testing.assert_close(read_weights("again"), read_weights("whole"), rtol=0, atol=0)
 
 
+def test_resume_from_checkpoint_refuses_other_examples():
+    start("lora", "--stop-at-step 2")
+    rows = Path("rows.jsonl").read_text().splitlines(keepends=True)
+    Path("rows.jsonl").write_text("".join(rows[3:]))
+    command = "run lora.yaml --run-dir again --resume-from-checkpoint run@2"
+    assert "the checkpoint was trained on other data" in tokenmill(command, code=1)
+
+
 def test_resume_from_checkpoint_lists_options_that_differ_from_the_checkpoint():
     start("pretraining", "--stop-at-step 2")
     printed = start("pretraining", "--resume-from-checkpoint run@2 --lr 0.5 --dry-run", run="again")
@@ -399,8 +407,7 @@ def test_learning_rate_change_reports_the_automatically_chosen_rate_as_old_value
     assert chosen != 0.001  # the default, which stands in the job's config
     assert f"peak_learning_rate was {chosen}, is 3e-05" in tokenmill("resume run --lr 3e-5")
     assert [change["old"] for change in read_history()["changes"]] == [chosen]
-    tokenmill("repeat run --dry-run")
-    assert f"peak_learning_rate was {chosen})" in caplog.text
+    assert f"peak_learning_rate was {chosen} " in tokenmill("repeat run --dry-run", code=1)
 
     # A later change of warmup_share is refused.
     printed = tokenmill("resume run --steps 40 --set train.warmup_share=0.25 --dry-run", 1)

@@ -1,20 +1,31 @@
 """Find the training jobs whose options were changed partway through.
 
-The run's last command alone does not reproduce such a job, so the commands ``record`` and ``repeat`` report
-it.
+The run's last command alone does not reproduce such a job, so ``record`` reports it, and ``repeat`` needs
+consent.
 """
 
 import itertools
+import shlex
+from collections.abc import Mapping
 
-from tokenmill.run_folder.changes import describe_changes
-from tokenmill.run_folder.files.paths import parse_job_path
+from tokenmill.errors import InputChangedError
+from tokenmill.run_folder.changes import (
+    describe_changes,
+    list_changed_modules,
+    read_last_modules,
+    read_modules,
+)
+from tokenmill.run_folder.files.paths import has_manifest, parse_job_path
 from tokenmill.run_folder.history import TrainingHistory, compare_used_options
+from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, skip_if_damaged
 from tokenmill.run_folder.secrets.declared import build_redactor
 
 __all__: list[str] = []
+
+_SAME_OPTIONS = "it had its last options"
 
 
 def describe_changed_trainings(run_url: str) -> dict[str, str]:
@@ -25,6 +36,41 @@ def describe_changed_trainings(run_url: str) -> dict[str, str]:
             if changes := _list_changes(folder):
                 found[name] = "; ".join(changes)
     return found
+
+
+def refuse_changed_jobs(run_url: str, recipe: Recipe, modules: Mapping[str, str]) -> None:
+    """Raise InputChangedError if a job of a repetition would not have the options or code of its original.
+
+    A repetition gives each job its last options from the first step on, and one version of each module.
+
+    Args:
+        run_url: the original run.
+        recipe: the jobs that are repeated.
+        modules: the digests of the modules that they would run.
+    """
+    folders = folders_of(run_url)
+    for job in recipe.in_order():
+        folder = folders[job.name]
+        changes = []
+        with skip_if_damaged(folder.url):
+            changes += [change for change in _list_changes(folder) if not change.endswith(_SAME_OPTIONS)]
+        last_modules = read_last_modules(folder)
+        edited = {
+            *list_changed_modules(read_modules(folder), last_modules),
+            *list_changed_modules(last_modules, modules),
+        }
+        changes += [f"it ran another version of {name}" for name in sorted(edited)]
+        if not changes:
+            continue
+        fix = "to repeat it with the last options and code from its start, add --use-new-inputs"
+        if has_manifest(folder.url):
+            fix += f"; to use its stored result, add --reuse {shlex.quote(job.name)}"
+        raise InputChangedError(
+            "the run was changed midway, so a repetition would not reproduce this job",
+            where=f"job {job.name}",
+            got=describe_changes(changes),
+            fix=fix,
+        )
 
 
 def _list_changes(last: JobFolder) -> list[str]:
@@ -51,4 +97,4 @@ def _describe_options(earlier: JobFolder, later: JobFolder) -> str:
     redactor = build_redactor(earlier.job.config, {}, ())  # the run no longer declares a replaced secret
     differences = compare_used_options(earlier, later.job)
     values = [redactor.text(f"{key} was {old}") for key, (old, _) in differences.items()]
-    return describe_changes(values) or "it had its last options"
+    return describe_changes(values) or _SAME_OPTIONS

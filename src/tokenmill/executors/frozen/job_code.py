@@ -14,6 +14,7 @@ from tokenmill.executors.frozen.modules import UserModules, list_code_names
 from tokenmill.executors.frozen.project import ProjectReader, has_only_private_code
 from tokenmill.executors.frozen.script_code import ScriptCode
 from tokenmill.executors.frozen.script_history import RunHistory
+from tokenmill.executors.frozen.unfrozen import UnfrozenCode
 from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
@@ -45,6 +46,11 @@ class CodeFinder:
         self._modules = modules
         self._run_url = run_url
         self._projects = ProjectReader(modules, run_url)
+        self._unfrozen = UnfrozenCode(modules, run_url)
+
+    def digest_code(self, job: Job, jobs: Sequence[Job]) -> dict[str, str]:
+        """Return the digests of the modules, data files and own packages of a job that is not a script."""
+        return self._modules.digests(job, jobs) | self._unfrozen.digests(job)
 
     def find_code(self, job: Job, jobs: Sequence[Job]) -> JobCode:
         """Return the current code of a job. ``jobs`` are the jobs whose models it may load."""
@@ -53,7 +59,7 @@ class CodeFinder:
             return JobCode(
                 digests=script.digests, project_files=script.files, needed=script.needed, notes=script.notes
             )
-        digests = self._modules.digests(job, jobs)
+        digests = self.digest_code(job, jobs)
         # A call from a submitit program depends on whole project folders too.
         folders = job.config.get("project_folders") if job.kind.is_built_in else None
         if not folders:

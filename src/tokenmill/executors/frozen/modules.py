@@ -71,8 +71,15 @@ class UserModules:
         self._files: dict[str, SourceFile] = {}
         self._needs: dict[str, tuple[list[str], list[str]]] = {}
         """The results of ``_needs_of``, by path."""
+        self._large_files: dict[str, list[str]] = {}
+        """The data files that a module names and that are too large to be copied, by the module's path."""
         self.places: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
+
+    @property
+    def search_path(self) -> Sequence[str]:
+        """The folders in which modules are searched."""
+        return self._path
 
     def digests(self, job: Job, jobs: Sequence[Job] = ()) -> dict[str, str]:
         """Return the digest of each file that a job imports or names, by its path below ``PYTHONPATH``.
@@ -84,15 +91,26 @@ class UserModules:
         if job.kind.role == "script":
             files = self.script_files(job, with_siblings=False)
             return {os.path.relpath(path, job.config["working_dir"]): files[path].digest for path in files}
-        # Use only the options that identify the job. Code named by other options is frozen too, but editing
-        # it must not repeat the job.
-        job = replace(job, config=select_identifying_options(job.entry, job.config))
+        job = with_identifying_options(job)
         jobs_by_name = {other.name: other for other in jobs}
         names = [*list_code_names(job), *_list_model_code_names(job, jobs_by_name)]
         reached = self._follow(names, with_siblings=False)
         return _main_digests(names) | {
             self._locate_below_path(path, top): self._files[path].digest for path, top in reached.items()
         }
+
+    def find_unfrozen(self, job: Job) -> tuple[set[str], list[str]]:
+        """Find what a job's code needs but no snapshot holds.
+
+        Returns:
+            The top-level names that may be installed packages, and the large data files that modules name.
+        """
+        names = list_code_names(job)
+        sources = [path for path in self._follow(names, with_siblings=False) if path in self._needs]
+        imports = [name for path in sources for name in self._needs[path][0]]
+        tops = {name.partition(".")[0] for name in (*names, *imports)}
+        large_files = [file for path in sources for file in self._large_files[path]]
+        return tops - {"tokenmill", *self.places, *sys.stdlib_module_names}, large_files
 
     def script_files(self, job: Job, *, with_siblings: bool = True) -> dict[str, SourceFile]:
         """Return the Python files that the command of a script job runs or imports, by their paths."""
@@ -278,9 +296,19 @@ class UserModules:
         if path not in self._needs:
             source = self._files[path].data
             imports, literals = _names_in(source, package)
-            data_files = _named_files(self._files[path], literals) if _READS_FILES.search(source) else []
+            named_files = _named_files(self._files[path], literals) if _READS_FILES.search(source) else []
+            data_files = [file for file in named_files if os.path.getsize(file) <= MAX_DATA_BYTES]
+            self._large_files[path] = [file for file in named_files if file not in data_files]
             self._needs[path] = ([*imports, *_dotted_names(sorted(literals))], data_files)
         return self._needs[path]
+
+
+def with_identifying_options(job: Job) -> Job:
+    """Return the job with only the options that identify it.
+
+    Code that other options name is frozen too, but editing it must not repeat the job.
+    """
+    return replace(job, config=select_identifying_options(job.entry, job.config))
 
 
 def list_code_names(job: Job) -> list[str]:
@@ -431,20 +459,18 @@ def _imports(node: ast.AST, package: str) -> list[str]:
 
 
 def _named_files(module: SourceFile, texts: Iterable[str]) -> list[str]:
-    """Return the small files under a module's folder whose path is one string literal, or two joined."""
+    """Return the files under a module's folder whose path is one string literal, or two joined."""
     folder = os.path.dirname(module.path)
     names = [text for text in texts if _FILE_NAME.fullmatch(text) and ".." not in text]
     folders = [folder, *filter(os.path.isdir, (os.path.join(folder, name) for name in names))]
     paths = {os.path.normpath(os.path.join(base, name)) for base in folders for name in names if "." in name}
-    return sorted(path for path in paths if os.path.isfile(path) and _may_be_copied(path, module))
+    return sorted(path for path in paths if os.path.isfile(path) and not _may_be_secret(path, module))
 
 
-def _may_be_copied(path: str, module: SourceFile) -> bool:
-    """Return whether a data file is small and not secret, so that it may go into a snapshot.
+def _may_be_secret(path: str, module: SourceFile) -> bool:
+    """Return whether a data file may hold keys, and so must stay out of a snapshot.
 
     Other users can read a snapshot, unless the module that names the file is private. It is never removed.
     """
-    status = os.stat(path)
     is_hidden = os.path.basename(path).startswith(".")
-    is_secret = is_private(status) and not is_private(module.status)
-    return status.st_size <= MAX_DATA_BYTES and not is_secret and not is_hidden
+    return is_hidden or (is_private(os.stat(path)) and not is_private(module.status))

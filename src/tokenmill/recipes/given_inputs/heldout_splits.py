@@ -1,6 +1,6 @@
 """Keep the test and validation splits of a dataset folder out of the training data.
 
-``recipes.stages`` runs this pass. A folder that has such splits gets the path option ``#heldout=skip``,
+``recipes.stages`` runs this pass. A folder or glob with such splits gets the option ``#heldout=skip``,
 which is part of the identity of the jobs that read it. So all jobs list the same files, and a run of an
 earlier edition keeps the files that it started with.
 """
@@ -117,16 +117,16 @@ def _skip_in_rows(draft: RecipeDraft, text: str, job: str) -> str:
 
 
 def _find_heldout(draft: RecipeDraft, text: str) -> tuple[list[str], list[str]]:
-    """Return the paths of the held-out files in a dataset folder, and the paths of all its files."""
+    """Return the paths of the held-out files in a folder or glob, and the paths of all its files."""
     location, options = split_options(text)
     files = _list_files(draft, text, is_whole=True)
     if options.heldout or not _may_have_splits(files):
         return [], []
     # deferred: they need fsspec and urllib
-    from tokenmill.listing.dataset_splits import open_folder
+    from tokenmill.listing.dataset_splits import open_matches
     from tokenmill.listing.heldout_files import find_heldout_files
 
-    folder = open_folder(input_url(location), files)
+    folder = open_matches(input_url(location), files)
     if folder is None:
         return [], []
     return list(find_heldout_files(folder)), list(folder.list_below(""))
@@ -159,7 +159,7 @@ def _list_files(draft: RecipeDraft, text: str, *, is_whole: bool = False) -> lis
 
 
 def _warn_of_named_files(draft: RecipeDraft, name: str, texts: Sequence[str]) -> None:
-    """Warn of files that are read although they are named like a test split, as in a glob."""
+    """Warn of files that the user has listed one by one, although they are named like a test split."""
     files = {file.url: file for text in texts for file in _list_files(draft, text)}
     if len(files) < 2:
         return
@@ -175,7 +175,7 @@ def _warn_of_named_files(draft: RecipeDraft, name: str, texts: Sequence[str]) ->
         suspect_paths = find_untrained(filter(may_be_data, by_path))
     if suspect_paths:
         _log.warning(
-            "warning: inputs.%s: files that are named like a test or validation split are read: %s. "
+            "warning: inputs.%s: you have listed files that are named like a test or validation split: %s. "
             "To keep them out of the training data, list only the other files",
             name,
             join_file_names(suspect_paths),

@@ -39,6 +39,7 @@ from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded
+from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training, list_ancestors
@@ -64,7 +65,7 @@ def use_models_of_runs(draft: RecipeDraft) -> RecipeDraft:
     suitable result stays unchanged, and a later error lists the results that it has.
 
     Raises:
-        InputError: a run ends in several models or tokenizers.
+        InputError: a run ends in several models or tokenizers, or its training is not finished.
     """
     ports_by_input = _find_model_inputs(draft)
     tokenizer_inputs = {source for key in TOKENIZER_INPUTS for source in draft.sources_of(key)}
@@ -84,7 +85,7 @@ def use_models_of_runs(draft: RecipeDraft) -> RecipeDraft:
         if name in resume_inputs:
             return [_find_newest_state(run, where) or text]
         if name in ports_by_input:
-            return _find_models(run, ports_by_input[name], where, draft.edition) or [text]
+            return _find_models(run, ports_by_input[name], where, draft) or [text]
         # What remains is a tokenizer input.
         if is_run_folder(run):
             return [find_tokenizer_of_run(run, where) or text]
@@ -98,7 +99,7 @@ def use_models_of_runs(draft: RecipeDraft) -> RecipeDraft:
     return _with_own_tokenizer(draft)
 
 
-def _find_models(text: str, ports: Sequence[str], where: str, edition: int | None) -> list[str]:
+def _find_models(text: str, ports: Sequence[str], where: str, draft: RecipeDraft) -> list[str]:
     """Return the models that ``text`` names in a run, for an input that accepts these ``ports``.
 
     The list is empty if the text names no run, or needs no change.
@@ -108,7 +109,7 @@ def _find_models(text: str, ports: Sequence[str], where: str, edition: int | Non
     if is_run_folder(text):
         result = find_weights(text, ports, where)
         adapter = _locate_adapter_as_model(result, ports)
-        checkpoints = _find_checkpoints(text, "" if adapter else result, ports, where, edition)
+        checkpoints = _find_checkpoints(text, "" if adapter else result, ports, where, draft)
         return checkpoints or list(filter(None, [adapter or result]))
     if adapter := _locate_adapter_as_model(text, ports):
         return [adapter]
@@ -140,7 +141,7 @@ def _locate_steps(name: StepName, ports: Sequence[str], where: str) -> list[str]
 
 
 def _find_checkpoints(
-    run: str, result: str, ports: Sequence[str], where: str, edition: int | None
+    run: str, result: str, ports: Sequence[str], where: str, draft: RecipeDraft
 ) -> list[str]:
     """Return a run's checkpoint folders if its ``result`` is not written yet or lacks some of them.
 
@@ -153,15 +154,32 @@ def _find_checkpoints(
         if kept := find_kept(folder, only_newest=not takes_all):
             refuse_swept(folder.run_url, folder.job.name, "checkpoint")
             if not takes_all:
-                warn_once(
-                    f"training in {run} is not finished, so the checkpoint of step {kept[-1].step:,} is used"
-                )
+                _check_unfinished(run, kept[-1].step, where, draft)
             return [_locate_model(saved, where) for saved in kept]
     named = open_result(result)
     if not takes_all or named is None or not has_manifest(named[0].url):
         return []
     folder, port = named
-    return _list_if_output_is_incomplete(folder, port, where, edition)
+    return _list_if_output_is_incomplete(folder, port, where, draft.edition)
+
+
+def _check_unfinished(run: str, step: int, where: str, draft: RecipeDraft) -> None:
+    """Raise InputError if a recipe would make a model or data from a checkpoint that nobody has chosen.
+
+    An evaluation names the step that it scores, so it only gets a note.
+    """
+    kinds = [JobKind(role=draft.role_of(job)) for job in draft.jobs]
+    is_evaluation = any(kind.stage == "evaluation" for kind in kinds) and all(
+        kind.stage == "evaluation" or kind.role in ("import", "server") for kind in kinds
+    )
+    if draft.need_inputs and not is_evaluation:
+        raise InputError(
+            f"training in {run} is not finished, so the run has no final model",
+            where=where,
+            fix=f"finish it: tokenmill resume {shlex.quote(run)}; or name its newest checkpoint: "
+            f"{shlex.quote(f'{run}@{step}')}",
+        )
+    warn_once(f"training in {run} is not finished; its newest checkpoint is that of step {step:,}")
 
 
 def _list_if_output_is_incomplete(folder: JobFolder, port: str, where: str, edition: int | None) -> list[str]:

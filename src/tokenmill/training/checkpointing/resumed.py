@@ -10,12 +10,13 @@ module.
 """
 
 import contextlib
+from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import has_index, read_metrics
 from tokenmill.checkpoint.tensor_files import Checkpoint, State
-from tokenmill.errors import FormatError, InputError, StorageError, TokenmillError
+from tokenmill.errors import FormatError, IdentityError, InputError, StorageError, TokenmillError
 from tokenmill.operations.curves.curve_files import copy_curve_files
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
@@ -26,6 +27,9 @@ from tokenmill.training.checkpointing.branch import refuse_weights_alone
 from tokenmill.training.samples.cuts import refuse_changed_data
 
 __all__: list[str] = []
+
+DATA_COUNTER = "trained_data"
+"""Key of a checkpoint's counters under which each source of training data has a short description."""
 
 
 def open_resumed(task: Task) -> Checkpoint | None:
@@ -48,6 +52,27 @@ def open_resumed(task: Task) -> Checkpoint | None:
         if writer_job:
             refuse_changed_data(writer_job)
     return opened
+
+
+def refuse_other_data(task: Task, opened: Checkpoint, sources: Mapping[str, str]) -> None:
+    """Raise IdentityError if the checkpoint of ``--resume-from-checkpoint`` has its position in other data.
+
+    ``sources`` describes the job's data as in ``DATA_COUNTER``. A source that the checkpoint has not recorded
+    is accepted. ``resume`` has compared the data of a branch already.
+    """
+    if task.job.branched_from:
+        return
+    recorded = opened.state.extra["counters"].get(DATA_COUNTER, {})
+    for name, description in sources.items():
+        if recorded.get(name, description) != description:
+            raise IdentityError(
+                "the checkpoint was trained on other data, so resuming would skip or repeat some of the data",
+                where=f"{opened.url}, source {name}",
+                expected=recorded[name],
+                got=description,
+                fix="pass the data and the options that the checkpoint was trained with; or, to train its "
+                "weights on the new data, pass it as --model to sft or continue-pretraining",
+            )
 
 
 def _open_branch_point(task: Task) -> Checkpoint:
