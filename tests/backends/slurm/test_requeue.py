@@ -237,13 +237,20 @@ def test_job_is_requeued_before_the_time_limit_even_if_its_tasks_do_not_stop(slu
 
 
 @pytest.mark.parametrize(
-    ("mode", "appends", "warns"), [("a", "0", False), ("t", "1", True), ("", "0", True), ("", "1", False)]
+    ("mode", "appends", "copies"), [("a", "0", False), ("t", "1", True), ("", "0", True), ("", "1", False)]
 )
-def test_an_output_file_that_a_requeue_would_empty_gets_a_warning(monkeypatch, caplog, mode, appends, warns):
+def test_output_file_that_a_requeue_would_empty_is_copied(tmp_path, monkeypatch, mode, appends, copies):
+    output = tmp_path / "slurm-7.out"
+    output.write_text("first start")
+    read_job = requeue.Requeuer._read_job
+    monkeypatch.setattr(requeue.Requeuer, "_read_job", lambda self: read_job(self) | {"StdOut": str(output)})
     monkeypatch.setenv("SLURM_OPEN_MODE", mode)
     monkeypatch.setattr(requeue, "read_config", lambda: {"JobFileAppend": appends})
-    AllocationExecutor(requeue=True)._requeuer.warn_of_settings()
-    assert ("--open-mode=append" in caplog.text) == warns
+    command = Command(tmp_path / "run").start()
+    finish_shards(monkeypatch, 0)
+    command.reach_time_limit()
+    saved = [path.read_text() for path in tmp_path.glob("slurm-7.out.start-1")]
+    assert saved == (["first start"] if copies else [])
 
 
 @pytest.mark.parametrize(("ranks", "warns"), [(1, True), (2, False)])

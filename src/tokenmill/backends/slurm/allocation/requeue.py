@@ -14,6 +14,7 @@ import contextlib
 import logging
 import os
 import re
+import shutil
 import tempfile
 import threading
 import time
@@ -75,6 +76,7 @@ class Requeuer:
         self._held = held
         self._initial_job_fields = self._read_job()
         self._num_restarts = int(self._initial_job_fields.get("Restarts", "0"))
+        self._truncates_output = _truncates_output()
         self._lock = threading.Lock()
         self._is_requeued = False
         self.has_asked = False
@@ -90,14 +92,9 @@ class Requeuer:
         return dict(reversed(re.findall(r"(?<!\S)(\w+)=(\S*)", answer)))
 
     def warn_of_settings(self) -> None:
-        """Warn if the SLURM job's options forbid a requeue, or if a requeue would overwrite its output."""
+        """Warn if the SLURM job's options forbid a requeue."""
         if refusal := _find_prohibition(self._initial_job_fields):
             warn_once(f"--requeue will have no effect, since {refusal.reason}: {refusal.fix}")
-        elif _truncates_output():
-            warn_once(
-                "a requeue will overwrite the output file of this SLURM job: "
-                "add `#SBATCH --open-mode=append` to the batch script"
-            )
 
     def start_timer(self) -> None:
         """Start a thread that requeues the job just before its time limit.
@@ -191,10 +188,20 @@ class Requeuer:
             return self._explain_missing_progress()
         # Log first, since SLURM may kill this process before scontrol returns.
         _log.warning("SLURM job %s is ending, and is requeued to continue: %s", self._held.task_id, cause)
+        if self._truncates_output:
+            self._copy_output(fields)
         self.has_asked = True
         run_client(["scontrol", "requeue", self._held.task_id])
         self._is_requeued = True
         return None
+
+    def _copy_output(self, fields: dict[str, str]) -> None:
+        """Copy the job's output files to ``FILE.start-N``, since SLURM empties them at the next start."""
+        for path in {fields.get("StdOut", ""), fields.get("StdErr", "")} - {"", os.devnull}:
+            try:
+                shutil.copy(path, f"{path}.start-{self._num_restarts + 1}")
+            except OSError as error:  # a lost log is better than a job that runs into its time limit
+                _log.warning("the output file %s could not be copied before the requeue: %s", path, error)
 
     def _find_reason_to_requeue(self, *, is_preempted: bool) -> str:
         """Return the reason why a requeue is worthwhile, or an empty string if there is none."""
