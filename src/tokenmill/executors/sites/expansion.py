@@ -196,14 +196,14 @@ def may_be_text(used: str, name: str, variables: Mapping[str, str]) -> bool:
     if name.startswith("LD_") and used in _LOADER_TOKENS:
         return True
 
-    # Otherwise, guess from the value. A default, a path or a leading "$NAME" suggests a variable.
+    # Otherwise, guess from the value. A default, a path or a name in capitals suggests a variable.
     text = variables[name]
     if any(reference.default is not None for reference in _list_references(text)):
         return False
     words_with_reference = [word for word in text.split() if re.search(rf"\$\{{?{used}\b", word)]
     if any("/" in word for word in words_with_reference):
         return False
-    return not (used.isupper() and text.startswith("$"))
+    return not used.isupper() or (used == "ORIGIN" and "rpath" in text)  # a linker flag for the loader
 
 
 def _quote(text: str, name: str, variables: Mapping[str, str]) -> str:
