@@ -117,7 +117,9 @@ def test_diverged_sweep_member_is_listed_as_diverged_and_the_run_completes(sweep
 def test_adding_sweep_values_or_changing_the_metric_reruns_no_finished_job(sweep):
     sweep.start("1,100")
     before = {name: folder.attempts() for name, folder in folders_of(str(sweep.run)).items()}
-    assert "did you mean 'quiz.accuracy'" in sweep.start("1,100", "--set", "sweep.metric=quz.accuracy").output
+    misspelled = sweep.start("1,100", "--set", "sweep.metric=quz.accuracy")
+    assert misspelled.exit_code != 0
+    assert "did you mean 'quiz.accuracy'" in misspelled.output
     sweep.start("3,1,100", "--set", "sweep.metric=quiz.accuracy")
     assert sweep.rows == [
         ("evaluate-rate3", 0.03, "complete", True),
