@@ -130,9 +130,11 @@ class RowText:
     def describe_other_content(self, *, with_empty_columns: bool = True) -> str:
         """Describe the content that can distinguish two rows with equal texts.
 
-        This is the positions of the empty text columns, the arguments of tool calls, and the attachments.
+        This is the positions of the empty text columns, the system messages, the arguments of tool calls, and
+        the attachments.
         """
-        other_content = [cell.text for cell in self._all_cells if cell.kind in ("argument", "attachment")]
+        other_content = [cell.text for cell in self.cells if cell.kind == "system"]
+        other_content += [cell.text for cell in self._all_cells if cell.kind in ("argument", "attachment")]
         keys = self._layout.text_from
         empty_indices = []
         if with_empty_columns and len(keys) > 1:

@@ -159,7 +159,7 @@ def test_dedup_cuts_repeated_text_from_the_chat_messages_that_contain_it(
     before = "Quick, a new page begins with words of its own!"
     after = "Zero others follow them at the end of this page."
     chats = [converse(STORY, first, second), converse(STORY, f"{before}\n{first}", f"{second}\n{after}")]
-    chats.append(converse("Another system prompt.", first, second))
+    chats.append(converse(STORY, first, second))
     rows = [{"text": chat, "number": number} for number, chat in enumerate(chats)]
     kept = [document.metadata["text"] for document in deduplicate(name, rows)]
     assert kept[0] == chats[0]
@@ -173,6 +173,15 @@ def test_conversations_with_different_images_are_not_duplicates(deduplicate: Ded
     question = {"type": "text", "text": STORY}
     parts = [[question, {"type": "image", "url": url}] for url in ("a.png", "b.png", "a.png")]
     rows = [{"text": [{"role": "user", "content": parts[number]}], "number": number} for number in range(3)]
+    assert [document.metadata["number"] for document in deduplicate(name, rows)] == [0, 1]
+
+
+@pytest.mark.parametrize("name", ["exact", "minhash"])
+def test_conversations_with_different_system_prompts_are_not_duplicates(
+    deduplicate: Deduplicate, name: str
+) -> None:
+    chats = [converse(f"Label the {topic}.", STORY, "No.") for topic in ("spam", "satire", "spam")]
+    rows = [{"text": chat, "number": number} for number, chat in enumerate(chats)]
     assert [document.metadata["number"] for document in deduplicate(name, rows)] == [0, 1]
 
 

@@ -143,7 +143,7 @@ def _hash_batch(hasher: Hasher, batch: Sequence[Document], hashes: Rows) -> tupl
 
 
 def _hash_other_content(batch: Sequence[Document], hashes: Rows, account: Account) -> None:
-    """Make the hashes of table rows differ if they have equal texts but other images or tool calls.
+    """Make the hashes of table rows differ if they have other system messages, images or tool calls.
 
     A job that returns the user's table also distinguishes the rows (x, "") and ("", x). In a corpus these
     count as the same text.

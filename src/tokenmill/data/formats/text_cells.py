@@ -28,12 +28,12 @@ Address = tuple[str | int, ...]
 """The keys and indices that lead to a cell. They may lead into a string that holds JSON."""
 _KEY_ITSELF = -1
 """A last step in an address, which makes it refer to the preceding key instead of that key's value."""
-CellKind = Literal["joined", "hidden", "argument", "attachment"]
+CellKind = Literal["joined", "system", "hidden", "argument", "attachment"]
 """The role of a value in a row's text columns. Only ``joined`` values are in the row's text.
 
-A speaker's name or a system message is ``hidden``, because a long one that all conversations share would make
-them near-duplicates. An ``argument`` belongs to a tool call, or describes a content part. An ``attachment``,
-such as an image, is not text, and is never rewritten.
+A ``system`` message is left out, because a long one that all conversations share would make them
+near-duplicates. A speaker's name or an id is ``hidden``. An ``argument`` belongs to a tool call, or describes
+a content part. An ``attachment``, such as an image, is not text, and is never rewritten.
 """
 SPEAKERS = ("role", "from")
 _BODY_KEYS = ("content", "value", "parts", "tool_calls")
@@ -115,8 +115,8 @@ class CellFinder:
                 return
         if isinstance(value, list):
             for index, item in enumerate(value):
-                is_hidden = kind == "joined" and is_system_message(item)
-                self._visit(item, path, (*address, index), "hidden" if is_hidden else kind)
+                is_system = kind == "joined" and is_system_message(item)
+                self._visit(item, path, (*address, index), "system" if is_system else kind)
         elif isinstance(value, dict):
             self._visit_object(value, path, address, kind)
         elif value is not None:
