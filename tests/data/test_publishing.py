@@ -59,6 +59,7 @@ def publish(tmp_path):
         given = [
             f"inputs.documents={tmp_path}/in.jsonl",
             f"jobs.publish.config.folder='{folder}'",
+            "jobs.publish.config.allow_uncleaned=true",  # one row has an opt-out
             *sizes,
             *settings,
         ]
@@ -131,6 +132,12 @@ def test_dataset_card_reports_unknown_provenance_and_escapes_markup(publish, tmp
     assert ">a|b &lt;img src=x&gt; [c](d)</td>" in page
     for text in ("not honoured for 1 of", "unknown for 2 of", "robots.txt was not consulted for 3 of"):
         assert text in page
+
+
+def test_documents_with_an_opt_out_are_refused_before_any_file_is_sent(publish, tmp_path):
+    accepting = "jobs.publish.config.allow_uncleaned"
+    publish(tmp_path / "out", f"{accepting}=false", error=f"--set {accepting}=true")
+    assert not list(tmp_path.glob("out/**/*.*"))
 
 
 def test_publish_replaces_existing_data_only_with_overwrite(publish, tmp_path):

@@ -115,7 +115,7 @@ def write_card(facts: CardFacts) -> bytes:
 
 
 def find_warnings(facts: CardFacts) -> list[str]:
-    """Return warnings about documents whose opt-outs were not honoured or are unknown."""
+    """Return warnings about documents whose opt-outs are unknown."""
     totals = facts.survey.counts["total"]
     num_documents = totals["documents"]
     has_robots_filter = any(
@@ -128,7 +128,6 @@ def find_warnings(facts: CardFacts) -> list[str]:
     )
     num_unexamined = num_documents - totals["examined"]
     count_by_warning = {
-        "An opt-out was recorded and not honoured": totals["opted_out"],
         "No HTTP headers or meta tags are recorded, so opt-outs are unknown": num_unexamined,
         robots_warning: num_documents - totals["with_robots_txt"],
     }
@@ -253,6 +252,9 @@ def _opt_outs(facts: CardFacts) -> Iterator[str]:
     """Yield the section that counts removed and published documents for each opt-out signal."""
     counts = facts.survey.counts
     steps = [step for step in facts.history.steps.values() if step.port == "documents"]
+    if num_opted_out := facts.survey.counts["total"]["opted_out"]:
+        all_documents = units.counted(facts.survey.counts["total"]["documents"], "document")
+        yield f"**An opt-out was recorded and not honoured for {num_opted_out:,} of the {all_documents}.**"
     yield from (f"**{warning}**" for warning in find_warnings(facts))
     rows = []
     for signal, label in SIGNALS.items():

@@ -74,7 +74,10 @@ class DatasetPublishConfig:
     overwrite: bool = False
     """Replace a different card, and different files of the same split, if the destination has any."""
     allow_uncleaned: bool = added(False)
-    """Publish documents from before their run's PII removal, removal of secrets or decontamination."""
+    """Publish documents that have a recorded opt-out, or have missed a cleaning step of their run.
+
+    These steps are PII removal, removal of secrets and decontamination.
+    """
 
     def __post_init__(self) -> None:
         if self.folder:  # `tokenmill resume` may be run from another working directory
@@ -409,9 +412,14 @@ def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
     if not is_pilot:
         check_moved_destination(task.job_url, config.folder)
     has_card = CARD in existing_paths
-    may_replace = config.overwrite or (has_card and _has_former_card(config.folder, task))
+    is_republished = has_card and _has_former_card(config.folder, task)
+    may_replace = config.overwrite or is_republished
     if not may_replace:
         _refuse_other_data(config.folder, files, same_split_paths, card if has_card else None)
+
+    # After a removal the data set is already published. A refusal would leave the removed documents in it.
+    if not (is_pilot or is_republished or config.allow_uncleaned):
+        _refuse_opt_outs(facts.survey)
 
     return _Publication(
         destination=destination,
@@ -423,6 +431,19 @@ def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
         is_pilot=is_pilot,
         may_replace=may_replace,
     )
+
+
+def _refuse_opt_outs(survey: Survey) -> None:
+    """Raise ``InputError`` if a document has a recorded opt-out."""
+    total = survey.counts["total"]
+    if total["opted_out"]:
+        raise InputError(
+            "the data set has documents whose owners have opted out of AI training",
+            where="inputs.documents",
+            got=f"{total['opted_out']:,} of {units.counted(total['documents'], 'document')}",
+            fix="drop them with `tokenmill run consent --data DOCUMENTS`, and publish that run; "
+            "or publish them anyway: --set jobs.JOB.config.allow_uncleaned=true",
+        )
 
 
 def _has_former_card(folder: str, task: Task) -> bool:
@@ -498,8 +519,7 @@ def _report(task: Task, facts: CardFacts, folder: str) -> None:
     if changes := _describe_changed_columns(facts.survey):
         task.report.warn("Converted columns", *changes)
     if warnings := find_warnings(facts):
-        advice = ["The recipe `consent` drops documents with an opt-out."] if total["opted_out"] else []
-        task.warn(*warnings, *advice)
+        task.warn(*warnings)
 
 
 def _describe_changed_columns(survey: Survey) -> list[str]:
