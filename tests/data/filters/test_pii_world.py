@@ -53,6 +53,8 @@ def cleaned(text, url="", language="", **options):
         ("", "Office #.", "(212) 736-5000"),
         ("", "Office (#)", "+49 (0)30 901820"),
         ("", "Fax: #", "901 82 04"),
+        ("", "Rufen Sie uns unter # an.", "030 1234567"),
+        ("", "Zadzwoń pod #.", "512 345 678"),
         ("", "Cell: #", "9018204"),
         ("ru", "Звоните по номеру #.", "(495) 123-45-67"),
         ("fil_Latn", "Subukan ang #.", "0917 123 4567"),
@@ -216,7 +218,7 @@ def test_pii_rules_replace_90_percent_of_the_phonenumbers_library_examples():
 @pytest.mark.parametrize(
     ("known", "is_found"),
     [
-        ({}, False),
+        ({}, True),
         ({"language": "fr"}, True),
         ({"url": "https://mairie.fr/a"}, True),
         ({"phone_regions": ("FR",)}, True),
@@ -295,6 +297,7 @@ def test_phone_card_and_iban_numbers_in_code_strings_and_comments_are_replaced()
         ({"version": 3, "phone_regions": ("de",)}, r"\[DE\]"),
         ({"version": 3, "phone_regions": ("UK",)}, r"\[GB\]"),
         ({"version": 2, "phone_regions": ("DE",)}, "version: 3"),
+        ({"version": 3, "phone_regions": ("DE",)}, "phones: true"),
         ({"source_code": True}, "version: 2"),
         ({"version": 3, "source_code": True, "email_replacements": ('"',)}, "would break a string"),
     ],
@@ -302,11 +305,6 @@ def test_phone_card_and_iban_numbers_in_code_strings_and_comments_are_replaced()
 def test_invalid_pii_options_are_rejected(options, message):
     with pytest.raises(ConfigError, match=message):
         PiiConfig(**options)
-
-
-def test_phone_regions_without_phones_enabled_logs_a_warning(caplog):
-    Pii(PiiConfig(version=3, phone_regions=("DE",)))
-    assert "phones: true" in caplog.text
 
 
 @pytest.mark.parametrize("escape", [r"\n", r"\u00a0"])

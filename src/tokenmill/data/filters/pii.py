@@ -12,7 +12,6 @@ a number, such as "phone" or "card", that shows what the number is.
 
 import bisect
 import functools
-import logging
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -31,7 +30,6 @@ from tokenmill.errors import ConfigError
 
 __all__ = ["Pii", "PiiConfig"]
 
-_log = logging.getLogger(__name__)
 _Span = tuple[int, int]
 _Rule = tuple[str, Callable[[str], Iterator[_Span]], tuple[str, ...]]
 """A counter's name, a function that finds the matches in a text, and the replacements for them."""
@@ -146,6 +144,12 @@ class PiiConfig:
                 )
         if self.phone_regions:
             pii_phones.check_regions(self.phone_regions)
+        if self.phone_regions and not self.phones:
+            raise ConfigError(
+                "regions are given, but telephone numbers are not replaced",
+                where="pii.phone_regions",
+                fix="add phones: true to the block, or remove phone_regions",
+            )
 
     def _check_replacements(self, name: str) -> None:
         if not getattr(self, name):
@@ -178,8 +182,6 @@ class Pii(Filter, takes_batches=True):
         has_version_3 = config.version > 2
         finder_class = Version3PhoneFinder if config.version == 3 else pii_phones.PhoneFinder
         self._phones = finder_class(config.phone_regions) if config.phones and has_version_3 else None
-        if config.phone_regions and not config.phones:
-            _log.warning("pii.phone_regions has no effect: add phones: true to replace telephone numbers")
         # The rules run in this order, each on the text that the previous rules have left.
         rules: list[tuple[bool, _Rule]] = [
             (config.emails, ("emails", self._find_emails, config.email_replacements)),

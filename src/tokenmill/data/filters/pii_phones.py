@@ -126,6 +126,10 @@ _THOUSANDS = lazy_pattern(r"[1-9]\d{0,2}(?:[ .]\d{3})+|\d{1,3}(?:\.\d{1,3}){3}")
 _NORTH_AMERICAN = lazy_pattern(
     r"(?:1[ .-]?)?(?:\([2-9]\d\d\)[ -]?|[2-9]\d\d[ .-])[2-9]\d\d(?:[.-]| - | )\d{4}"
 )
+_WITH_TRUNK_PREFIX = lazy_pattern(r"\(?0[1-9](?:[ ()./-]{0,3}\d){7,10}")
+"""Matches 9 to 12 digits that begin with 0, the trunk prefix of most regions."""
+_DICTATED = lazy_pattern(r"\d{2,4}([ -])\d{2,3}(?:\1\d{2,3})+")
+"""Matches digits in pairs and triples."""
 # The patterns for cues and labels match text in lower case.
 _TELEPHONE = (
     r"\b(?:t[eé]l|tlf|tfn|ph|fax|faks|fon|mob|cell|handy|puh|тел|моб|факс|τηλ|sđt|whatsapp|viber|(?:hot|help)line)\b"
@@ -226,7 +230,8 @@ def _load_library() -> Any:
 class PhoneFinder:
     """Finds the telephone numbers in documents.
 
-    If ``regions`` is empty, the regions of each document's language are used.
+    If ``regions`` is empty, the regions of each document's language are used. If a document has no region,
+    its national numbers are judged only by their form, since nearly any digits exist in some region.
 
     Attributes:
         has_given_up: whether the last document used up its look-ups, so that numbers may have been missed.
@@ -376,6 +381,16 @@ class PhoneFinder:
         # figures, so it then needs a cue or a sentence around it.
         if _NORTH_AMERICAN.fullmatch(value) and self._parse_valid(value, "US") is not None:
             return has_cue or is_in_sentence or not value.replace(" ", "").isdigit()
+        if regions:
+            return self._is_national_number(value, regions, has_cue, is_in_sentence)
+        if has_cue:
+            return _count_digits(value) >= _MIN_PLAIN_DIGITS
+        return is_in_sentence and bool(_WITH_TRUNK_PREFIX.fullmatch(value))
+
+    def _is_national_number(
+        self, value: str, regions: Sequence[str], has_cue: bool, is_in_sentence: bool
+    ) -> bool:
+        """Return whether a value is a number of one of the regions. Arguments are as in ``_is_number``."""
         if has_cue:
             return any(self._is_complete(value, region) for region in regions)
         groups = re.findall(r"\d+", value)
@@ -398,7 +413,10 @@ class PhoneFinder:
         is_in_row = value[0] not in "0(" and _NEXT_FIGURE.match(text, start + len(value))
         if is_in_row or _FIGURES.match(value):
             return False
-        return any(self._is_grouped_as_dialled(value, region, cue) for region in regions)
+        has_common_form = not regions and bool(
+            _WITH_TRUNK_PREFIX.fullmatch(value) or _DICTATED.fullmatch(value)
+        )
+        return has_common_form or any(self._is_grouped_as_dialled(value, region, cue) for region in regions)
 
     def _is_grouped_as_dialled(self, value: str, region: str, cue: Cue) -> bool:
         """Return whether a number is complete, and its digits are grouped as in its region."""
@@ -423,7 +441,7 @@ class PhoneFinder:
         # No quantity begins with a zero.
         is_usual = breaks <= usual_breaks or has_area_code or value[0] == "0"
         # People also dictate in pairs and triples, whereas years, volumes and pages differ in length.
-        return is_usual or bool(cue and re.fullmatch(r"\d{2,4}([ -])\d{2,3}(?:\1\d{2,3})+", value))
+        return is_usual or bool(cue and _DICTATED.fullmatch(value))
 
     def _is_complete(self, value: str, region: str) -> bool:
         """Return whether a number exists in a region, and is long or has all digits of its national form."""
