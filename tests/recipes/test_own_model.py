@@ -11,7 +11,7 @@ import pytest
 
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.errors import JobError
+from tokenmill.errors import InputError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 
@@ -38,6 +38,14 @@ def no_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name, value in {"PIP_CONFIG_FILE": "/dev/null", "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": ""}.items():
         monkeypatch.setenv(name, value)
+
+
+def test_pii_removal_without_the_language_model_needs_phone_regions(tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("Karten gibt es unter 90 18 20.")
+    given = [f"inputs.documents={tmp_path}/a.txt", "jobs.pii.when=true"]
+    with pytest.raises(InputError, match="phone_regions"):
+        recipes.load_recipe("documents", given)
+    recipes.load_recipe("documents", [*given, "jobs.pii.config.blocks.pii.phone_regions=[DE]"])
 
 
 def letter(draw: random.Random, number: int) -> str:

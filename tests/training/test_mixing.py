@@ -188,6 +188,11 @@ def test_mixture_recipe_tokenizes_each_source_separately(tmp_path, values):
     assert found["sources"]["far"] / found["sources"]["near.v1"] == pytest.approx(110 / 40, rel=0.25)
 
 
+def test_mixture_recipe_refuses_a_target_that_is_in_a_source(tmp_path, values):
+    with pytest.raises(InputError, match="also in a source"):
+        recipes.load_recipe("mixture", [*values, f"inputs.targets={tmp_path}/sources/far/deep"])
+
+
 def test_mixture_experiment_design_without_target_data_is_refused(tmp_path, shards):
     task = new_task(tmp_path)
     task.shard.inputs["tokens"] = task_with(tmp_path, shards).inputs("tokens")

@@ -21,6 +21,7 @@ from tokenmill.inputs.named_files import find, is_path, named_files
 from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.corpus.english_filters import refuse_english_filters
+from tokenmill.recipes.corpus.phone_languages import require_language_model
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
@@ -33,6 +34,7 @@ from tokenmill.recipes.given_tokenizer import IMPORTER, replacing_inputs
 from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.listed_inputs import concatenate_listed_inputs
+from tokenmill.recipes.mixture_targets import refuse_targets_in_sources
 from tokenmill.recipes.optional_jobs import choose_optional_jobs
 from tokenmill.recipes.overrides import (
     apply_overrides,
@@ -197,6 +199,8 @@ def recipe_of_values(
     if need_inputs:
         check_cleaned_inputs(recipe)
         refuse_english_filters(recipe)
+        require_language_model(recipe)
+        refuse_targets_in_sources(recipe)
     return recipe
 
 

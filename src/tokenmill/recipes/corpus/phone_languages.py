@@ -1,0 +1,46 @@
+"""Refuse a recipe whose PII removal needs the documents' languages, if these cannot be detected.
+
+A block ``language`` that only annotates works without its model. But the block ``pii`` chooses the regions
+of telephone numbers by the language, so an offline node would leave other numbers than an online one.
+"""
+
+from tokenmill.errors import InputError, StorageError
+from tokenmill.run_folder.jobs.job import Recipe
+
+__all__: list[str] = []
+
+
+def require_language_model(recipe: Recipe) -> None:
+    """Obtain the default language model if a block ``pii`` reads the languages that it detects.
+
+    Raises:
+        InputError: the model cannot be downloaded.
+        StorageError: the cache folder cannot be written.
+    """
+    model_setting = ""
+    for job in recipe.in_order():
+        if job.kind.role != "pipeline":
+            continue
+        for block in job.config["blocks"]:
+            if block.get("kind") == "language":
+                is_optional = not block.get("model_path") and not block.get("languages")
+                model_setting = f"jobs.{job.name}.config.blocks.language.model_path" if is_optional else ""
+            elif block.get("kind") == "pii" and model_setting:
+                finds_national_numbers = block.get("phones") and block.get("version", 1) >= 3
+                if finds_national_numbers and not block.get("phone_regions"):
+                    _obtain_model(model_setting, f"jobs.{job.name}.config.blocks.pii.phone_regions")
+
+
+def _obtain_model(model_setting: str, regions_setting: str) -> None:
+    # deferred: few recipes need it, and its package would slow down the start of the others
+    from tokenmill.data.classifiers import language_id
+
+    try:
+        language_id.obtain(setting=model_setting)
+    except (InputError, StorageError) as error:
+        raise type(error)(
+            f"PII removal needs the documents' languages to find telephone numbers. {error.what}",
+            where=error.where,
+            got=error.got,
+            fix=f"{error.fix}; or name the countries of the numbers: --set '{regions_setting}=[DE, AT]'",
+        ) from error

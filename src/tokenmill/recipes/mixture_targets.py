@@ -1,0 +1,30 @@
+"""Refuse a search for mixture weights whose targets are also among its sources.
+
+The small models would train on the text that judges them, so the weights would favour the source that has it.
+"""
+
+from tokenmill.errors import InputError
+from tokenmill.listing.locations import list_input
+from tokenmill.run_folder.jobs.job import Recipe
+
+__all__: list[str] = []
+
+_DESIGN_ENTRY = "tokenmill.training.mixing.design.run"
+
+
+def refuse_targets_in_sources(recipe: Recipe) -> None:
+    """Raise InputError if a file is in both of the recipe inputs ``sources`` and ``targets``."""
+    if not any(job.entry == _DESIGN_ENTRY for job in recipe.jobs):
+        return
+    targets = _list_urls(recipe, "targets")
+    if targets and (shared := targets & _list_urls(recipe, "sources")):
+        raise InputError(
+            "a target file is also in a source, so the models would be judged on their training data",
+            where="inputs.targets",
+            got=min(shared),
+            fix="move the targets out of the sources, or list the other sources: --data data/web data/code",
+        )
+
+
+def _list_urls(recipe: Recipe, name: str) -> set[str]:
+    return {file.url for path in recipe.inputs.get(name, ()) for file in list_input(path)}
