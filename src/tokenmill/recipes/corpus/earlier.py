@@ -32,6 +32,7 @@ from tokenmill.listing.input_files import short_names
 from tokenmill.listing.locations import list_input
 from tokenmill.listing.options import split_options
 from tokenmill.recipes.code.inputs import list_by_repository
+from tokenmill.recipes.corpus.earlier_filters import refuse_forgotten_filters
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
@@ -141,6 +142,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     has_typed_languages = any(override.path[-1] == "languages" for override in draft.overrides)
     if draft.language is None and not has_typed_languages:
         checks.append(functools.partial(_refuse_forgotten_languages, runs[0]))
+    checks.append(functools.partial(refuse_forgotten_filters, runs[0].url, draft))
     draft = replace(draft, late_checks=(*draft.late_checks, *checks))
     if crawl_input in draft.inputs:
         draft = _without_read_files(draft, crawl_input, runs)
