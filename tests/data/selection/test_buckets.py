@@ -102,6 +102,13 @@ def test_tied_scores_are_spread_evenly_over_buckets_and_reported(select: Select)
     assert "100% of the documents have the same score" in str(plan.report.figures)
 
 
+def test_dropping_the_worst_documents_is_refused_if_all_scores_are_equal(select: Select) -> None:
+    with pytest.raises(InputError, match="have the same 'score'"):
+        select([{"score": 3}] * 20, drop_share=0.4)
+    kept, _ = select([{"score": 3}] * 20, 2, num_buckets=1, budget_tokens=130)
+    assert 0 < len(kept) < 20
+
+
 def tokens_of(documents: list[Document]) -> int:
     return sum(len(each.text) // 4 + 1 for each in documents)
 

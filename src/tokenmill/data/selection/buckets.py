@@ -281,7 +281,7 @@ def run_plan(config: BucketPlanConfig, task: Task) -> None:
     The job runs as one shard (``mode: whole``).
 
     Raises:
-        InputError: no document has the score or the group key.
+        InputError: no document has the score or the group key, or all scores are equal.
         ConfigError: the corpus cannot fill the budget or the shares, or the job has several shards.
     """
     if task.num_shards > 1:
@@ -317,6 +317,7 @@ def run_plan(config: BucketPlanConfig, task: Task) -> None:
     tokens_by_group = {name: size[:, _TOKENS] for name, size in sizes.items()}
     for name, group_copies in copies_by_group(tokens_by_group, config, task.job.name).items():
         groups[name]["copies"] = group_copies.round(9).tolist()
+    _check_ranking(task, corpus, config, [group["copies"] for group in groups.values()])
     plan = {"score": asdict(corpus.score), "groups": groups, "steps": steps}
     with task.output("plan/plan.json") as file:
         file.write(_dump("plan", plan))
@@ -405,6 +406,26 @@ def _check_unscored(task: Task, corpus: _Corpus) -> None:
             got=f"{corpus.unscored:,}",
             fix="score all documents first, or continue without these: "
             f"--set jobs.{task.job.name}.tolerance.broken_share=1",
+        )
+
+
+def _check_ranking(
+    task: Task, corpus: _Corpus, config: BucketPlanConfig, copies: Sequence[Sequence[float]]
+) -> None:
+    """Raise InputError if documents would be dropped or repeated by their rank, but all scores are equal.
+
+    ``copies`` has each group's number of copies for each bucket.
+    """
+    histograms = corpus.groups.values()
+    has_ties = any(histogram.counts[:, _DOCUMENTS].sum() > 1 for histogram in histograms)
+    has_one_score = has_ties and all(len(histogram.bins) == 1 for histogram in histograms)
+    uses_ranks = not config.steps and any(len(set(group_copies)) > 1 for group_copies in copies)
+    if has_one_score and uses_ranks:
+        raise InputError(
+            f"all documents of each group have the same {corpus.score.key!r}, so none is better than another",
+            where=f"job {task.job.name}",
+            fix="choose another score; or select at random, with "
+            f"--set jobs.{task.job.name}.config.num_buckets=1 and without drop_share and copies",
         )
 
 
