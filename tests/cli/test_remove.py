@@ -791,13 +791,15 @@ def test_remove_matches_text_in_any_column_and_names_the_exported_output_file(tm
     output = tmp_path / "out.jsonl"
     run = start(tmp_path, only("clean"), rows, "--output", output)
     assert "from: *c1*" in invoke("inspect", run, "clean", "--search", "c1@a.test").stdout
-    found = remove(run, "--text", "c1@a.test", "--yes")
+    found = remove(run, "--text", "c1@a.test", "--yes", code=1)
     assert [each["columns"] for each in found["documents"]] == [["from"]] * 2
-    assert f"--output wrote {output}" in found["notes"][0]
+    assert [left["path"] for left in found["left"]] == [str(output)]
+    assert remove(run, "--text", "c1@a.test", "--yes", code=1)["left"] == found["left"]
     assert find_traces(run, ["c1@a.test"]) == []
     output.unlink()
     invoke("resume", run, "--output", output)
     assert [json.loads(line)["id"] for line in output.read_text().splitlines()] == others
+    assert remove(run, "--text", "c1@a.test", "--yes")["left"] == []
     # A later job keeps the rows of other customers that have the same text.
     output.unlink()
     start(tmp_path, only("clean", "kept"), rows, "--output", output)

@@ -193,10 +193,10 @@ def test_removal_in_a_later_run_finds_duplicates_of_documents_removed_from_an_ea
         overrides = [f"inputs.crawl={tmp_path}/{name}.jsonl", *overrides]
         tokenmill.run(folder / "corpus.yaml", tmp_path / name, overrides, executor="local")
 
-    def remove(name):
+    def remove(name, exit_code=0):
         entry = "--domain=old-a.test" if has_url else "--id=old-a"
         result = CliRunner().invoke(app, ["remove", str(tmp_path / name), entry, "--yes", "--json"])
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == exit_code, result.output
         return json.loads(result.stdout)
 
     # The new run has copies of both stories of the old run, under other ids.
@@ -214,9 +214,9 @@ def test_removal_in_a_later_run_finds_duplicates_of_documents_removed_from_an_ea
     assert find_traces(tmp_path / "new", [story("a", "")[:60]]) == []
     assert find_traces(tmp_path / "new", [story("b", "")[:60]])
 
-    # A note says so if the old run's signatures are missing.
+    # The command fails if the old run's signatures are missing.
     next(tmp_path.glob("old/jobs/signatures-*/data/signatures/*")).unlink()
-    assert "signatures are missing" in remove("new")["notes"][0]
+    assert "signatures are missing" in remove("new", exit_code=1)["left"][0]["reason"]
 
 
 @pytest.mark.not_quick

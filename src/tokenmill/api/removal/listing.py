@@ -2,8 +2,8 @@
 
 ``removal.running`` builds its result here, and ``tokenmill remove`` prints it. Besides the matching documents
 (the *hits*), the result has three parts. ``trainings`` says which training jobs have read the documents.
-``left`` lists the files of the run that may still hold them. ``notes`` covers everything else, such as copies
-outside the run.
+``left`` lists the files of the run, and those of ``--output``, that may still hold them. ``notes`` covers
+everything else, such as copies in other runs.
 """
 
 import shlex
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.api.removal.other_runs import describe_readers, describe_sources
 from tokenmill.data.removal import derived
 from tokenmill.data.removal.files import RunFile, RunFiles
@@ -18,7 +19,7 @@ from tokenmill.data.removal.hits import DocumentHit, list_wholes
 from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult, select_unseen_wholes
-from tokenmill.data.removal_rules.record import Removal
+from tokenmill.data.removal_rules.record import Removal, read_removals
 from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
@@ -115,6 +116,13 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
     for reason, paths in paths_by_reason.items():
         yield from ({"path": path, "reason": reason} for path in paths if path not in deleted)
     yield from _list_other_parts(findings)
+    yield from _list_output_files(findings)
+    if findings.earlier.missing and (findings.rules.reads_url or findings.rules.reads_id):
+        yield {
+            "path": files.url,
+            "reason": "copies on other sites cannot be found, since signatures are missing or name no "
+            f"documents, such as {findings.earlier.missing[0]}; pass a sentence from each page as --text",
+        }
     # Files that were not fully searched are reported per output, with a count.
     gap_counts: dict[tuple[str, str, str], int] = Counter()
     for file in files.files.values():
@@ -128,6 +136,29 @@ def _list_left(findings: ScanResult) -> Iterator[dict[str, str]]:
             label = f"{_label_job(files, job)}.{port}"
             path = JobPath("", job, f"data/{port}").url
             yield {"path": path, "reason": f"in the port {label}, {reason.format(f'{count:,}')}"}
+
+
+def _list_output_files(findings: ScanResult) -> Iterator[dict[str, str]]:
+    """Yield each file that ``--output`` wrote before this removal, or before an earlier one that had hits.
+
+    The removal's record keeps the file's version, so a later command names the file until it is replaced.
+    """
+    run_url = findings.files.url
+    rewritten = {findings.files.files[path].url for path in findings.hits}
+    stale_files = {
+        (left["path"], left.get("version")) for removal in read_removals(run_url) for left in removal.left
+    }
+    for url in list_output_files(run_url):
+        if url in rewritten or not storage.exists(url):
+            continue
+        version = " ".join(file.version for file in storage.list_files(url))
+        if findings.hits or (url, version) in stale_files:
+            command = shlex.join(["tokenmill", "resume", run_url, "--output", url])
+            reason = (
+                f"--output wrote it. After the removal, delete it and its copies, and run `{command}` "
+                "(with --keep-columns, if the file was written with it)"
+            )
+            yield {"path": url, "reason": reason, "version": version}
 
 
 def _list_inherited_gaps(findings: ScanResult) -> Iterator[tuple[str, str, str]]:
@@ -243,21 +274,6 @@ def _describe_namesakes(findings: ScanResult) -> Iterator[str]:
         )
 
 
-def _describe_output_files(findings: ScanResult) -> Iterator[str]:
-    """Yield a note for each file that ``--output`` wrote and that the removal does not rewrite."""
-    rewritten = {findings.files.files[path].url for path in findings.hits}
-    if not findings.hits:
-        return
-    for url in list_output_files(findings.files.url):
-        if url not in rewritten:
-            command = shlex.join(["tokenmill", "resume", findings.files.url, "--output", url])
-            yield (
-                f"--output wrote {url}, which may hold the documents and is not changed. After the removal, "
-                f"delete that file and its copies, and run `{command}` "
-                "(with --keep-columns, if that file was written with it)"
-            )
-
-
 def _join_first_names(names: Sequence[str]) -> str:
     more = f", and {len(names) - MAX_SHOWN:,} more" if len(names) > MAX_SHOWN else ""
     return ", ".join(names[:MAX_SHOWN]) + more
@@ -275,7 +291,6 @@ def _list_notes(findings: ScanResult, request: Request, readers: Sequence[JobFol
             "duplicates of those rows. To remove a spared row, pass a sentence from it as --text."
         )
     yield from _describe_namesakes(findings)
-    yield from _describe_output_files(findings)
     yield from _describe_bystanders(findings)
     yield from describe_sources(findings)
     yield from describe_readers(findings, readers)

@@ -55,11 +55,6 @@ def describe_sources(findings: ScanResult) -> Iterator[str]:
             "Copies on other sites may remain, if this run has dropped them as duplicates of earlier pages. "
             f"To find them, run the same removal on {waiting}, and then on this run again."
         )
-    if findings.earlier.missing:
-        yield (
-            "Copies on other sites may remain, since signatures are missing or name no documents, such as "
-            f"{findings.earlier.missing[0]}. To find them, pass a sentence from each page as --text."
-        )
 
 
 def describe_readers(findings: ScanResult, readers: Sequence[JobFolder]) -> Iterator[str]:
