@@ -222,7 +222,7 @@ def test_preformatted_text_row_gets_exactly_one_bos_token(text):
         ),
         ({"prompt": "Q", "completion": "A", "label": 2}, ["column label"], ""),
         ({"prompt": "Q<s>", "completion": "A"}, [], "<s> within a message"),
-        ({"text": "<|user|>Q"}, [], "<|user|> is not a token"),
+        ({"text": "Q<|user|>"}, [], "<|user|> is not a token"),
     ],
 )
 def test_row_encoder_reports_unused_parts_of_a_row(row, unused, note):

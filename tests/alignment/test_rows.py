@@ -122,6 +122,7 @@ def test_prompt_examples_have_the_same_token_ids_as_chat_prompts():
         ("conversations", {"messages": [{"speaker": "human", "text": "1"}]}, "wrong_type"),
         ("conversations", {"messages": "1"}, "wrong_type"),
         ("conversations", {"prompt": "1", "completion": "2", "label": False}, "undesirable"),
+        ("conversations", {"text": "<|user|>1"}, "other_template"),
         ("conversations", {"text": "12", "label": "spam"}, "unused_label"),
         ("conversations", {"text": "12", "label": True}, "unused_label"),
         ("conversations", {"text": "12", "input_ids": [1, 2], "labels": [-100, 2]}, "text_and_ids"),

@@ -441,8 +441,10 @@ class RowEncoder:
         marker = next(
             (candidate for candidate in markers if self._backend.token_to_id(candidate) is None), ""
         )
+        if marker and self._drops_flawed and text.startswith(marker) and not self._may_write(marker):
+            raise RowError("other_template", f"it starts with {marker}, from another model's chat template")
         if marker:
-            self._note(f"{marker} is not a token of this model: the text may use another model's template")
+            self._note(f"{marker} is not a token of this model, so it is encoded as plain text")
         if not self._special_pattern.search(text):
             return self._check_length(prompt_ids(self._tokenizer, text))
         self._note("the text is already templated, so special tokens in it are encoded as tokens")
@@ -451,6 +453,11 @@ class RowEncoder:
         while begin and tuple(ids[: len(begin)]) == begin:
             ids = ids[len(begin) :]
         return self._check_length(text_ids(self._tokenizer, ids))
+
+    def _may_write(self, marker: str) -> bool:
+        """Return whether the chat template has a marker, or builds such markers from the roles."""
+        template = self._tokenizer.special.chat_template
+        return marker in template or bool(re.search(r"""<\|['"{]""", template))
 
     def _has_template(self, prompt: str) -> bool:
         """Return whether a prompt looks templated: it starts with a special token and has a second one."""

@@ -28,8 +28,7 @@ class _Permissions:
         typer.Option(
             "--trained-prompt/--no-trained-prompt",
             help="Make the system prompt and template options from training the defaults of the chat "
-            "template. This is on by default, except when --public would publish their text in a format "
-            "other than ollama.",
+            "template. This is on by default, except when --public would publish their text.",
         ),
     ] = None
     allow_modules: AllowModulesOption = None

@@ -54,8 +54,9 @@ class PrepareConfig:
     keep_flawed_rows: bool = added(False)
     """Also train on flawed rows, as TRL does.
 
-    These are conversations with an empty message, unfinished reasoning or roles out of turn, and pairs of
-    equal answers. With ``loss_on: assistant`` an empty answer is still dropped.
+    These are conversations with an empty message, unfinished reasoning or roles out of turn, texts in another
+    model's chat template, and pairs of equal answers. With ``loss_on: assistant`` an empty answer is still
+    dropped.
     """
     system_prompt: str = added("")
     """The system message for conversations that have none of their own."""

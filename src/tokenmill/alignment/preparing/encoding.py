@@ -53,6 +53,8 @@ _FIXES = {
     "--set jobs.JOB.config.columns.label=label",
     "partial_question": "add that column's text to the prompt (images and audio are not supported); or train "
     f"without it by listing the other columns: {ONLY_COLUMNS_OPTION}",
+    "other_template": "pass the rows as messages; or learn the markers as plain text: "
+    "--set jobs.JOB.config.keep_flawed_rows=true",
     "rewritten_turns": "score the whole answer as the template writes it, as TRL does: "
     "--set jobs.JOB.config.loss_on=completion",
     "text_and_ids": "list the text columns or the token columns to learn from, as in "
