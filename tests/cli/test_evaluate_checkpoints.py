@@ -21,7 +21,7 @@ TRAIN = (
     "--completion-column label --system Route. --lr 3e-2 --eval-steps 3 --save-steps 10 --keep-steps 10 "
     "--executor local --run-dir router"
 )
-SCORE = "--tasks test.csv --max-new-tokens 4 --executor local --run-dir scores"
+SCORE = "--tasks test.csv --truncate --max-new-tokens 4 --executor local --run-dir scores"
 WORDS = ["cat", "dog", "sat", "ran", "the cat", "a dog"]
 DEFINITION = {"kind": "generative", "name": "route", "query": "{{ text }}", "answers": ["{{ label }}"]}
 
@@ -103,7 +103,7 @@ def test_evaluate_after_resumed_training_scores_only_the_new_checkpoints():
 def test_sixteen_slurm_tasks_give_the_scores_of_one_process(fake_slurm):
     rows = "".join(f"Say {word} {n},{word}\n" for word in WORDS for n in range(4))
     Path("test.csv").write_text(f"text,label\n{rows}")
-    words = "evaluate base router@all --tasks test.csv --max-new-tokens 4 --device cpu"
+    words = "evaluate base router@all --truncate --tasks test.csv --max-new-tokens 4 --device cpu"
     invoke(f"{words} --shards 1 --executor local --run-dir one")
     invoke(f"{words} --shards 4 --executor slurm --run-dir many")
     jobs = [
@@ -188,7 +188,8 @@ def test_evaluate_loads_a_judge_function_from_a_python_file():
 def test_evaluate_recipe_gives_the_same_scores_as_the_evaluate_command():
     invoke(f"evaluate router@all {SCORE}")
     printed = invoke(
-        "run evaluate --model router --items test.csv --max-new-tokens 4 --executor local -o recipe"
+        "run evaluate --model router --items test.csv --max-new-tokens 4 --executor local -o recipe "
+        "--set jobs.evaluate.config.truncate=true"
     )
     assert "Scores by benchmark" in printed
     assert "can be trusted" not in printed

@@ -131,10 +131,11 @@ def test_chat_uses_sampling_settings_of_generation_config_unless_an_option_is_gi
     greedy = answer().stdout
     hot = answer("--temperature=9").stdout
     path = Path("chat/generation_config.json")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"temperature": 9, "top_p": 7, "min_p": 0.1}))
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"temperature": 9, "top_p": 7, "min_p": 1}))
     own = answer()
-    assert own.stdout == hot != greedy == answer("--temperature=0").stdout
-    assert "temperature 9.0; ignored as unsupported or invalid: min_p 0.1, top_p 7" in own.stderr
+    assert answer("--min-p=0").stdout == hot != greedy == own.stdout
+    assert answer("--min-p=0", "--temperature=0").stdout == greedy
+    assert "temperature 9.0, min_p 1.0; ignored as unsupported or invalid: top_p 7" in own.stderr
 
 
 def test_generate_reports_truncated_answers_and_how_to_get_another_sample() -> None:

@@ -16,7 +16,7 @@ from tokenmill.alignment.rows import RowEncoder
 from tokenmill.cli import app
 from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError, InputError, JobError
-from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.generation import _encode_prompt
 from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
@@ -28,6 +28,7 @@ from tokenmill.evaluation.tasks.texts import read_texts
 from tokenmill.recipes.benchmarks import Benchmarking
 from tokenmill.recipes.benchmarks_config import BenchmarkedModel, BenchmarksConfig
 from tokenmill.recipes.preflight import tokens_needed
+from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -142,21 +143,21 @@ def test_number_judge_extracts_the_value_from_a_worked_solution(row, tmp_path):
     assert [grade.right for grade in judge([problem] * 2, ["So 7.", "So 8."])] == [True, False]
 
 
-def test_label_column_can_be_the_expected_answer_and_unused_columns_cause_a_warning(tmp_path):
-    (tmp_path / "mine.csv").write_text(
-        "question,passage,label\nIs it?,It is.,True\nIs it?,It is not.,False\n"
-    )
+def test_label_column_can_be_the_expected_answer_and_unused_metadata_causes_a_warning(tmp_path):
+    (tmp_path / "mine.csv").write_text("question,topic,label\nIs it?,It is.,True\nIs it?,It is not.,False\n")
     manager = TaskManager("", {}, {}, (), (), ConversationsConfig(columns={"completion": "label"}))
     problems = list(manager.read(whole_file(str(tmp_path / "mine.csv"))))
     assert [problem.answers for problem in problems] == [("True",), ("False",)]
-    assert manager.warnings == ["the model is not shown these parts of mine.csv: column passage"]
+    assert manager.warnings == ["the model is not shown these parts of mine.csv: column topic"]
 
 
 def test_endpoint_evaluation_of_a_csv_counts_a_refused_prompt_and_stores_no_api_key(server, caplog):
     Path("key").write_text("sk-0123456789abcdef")
     Path("key").chmod(0o600)
     words = ["evaluate", "team/theirs", "--endpoint", server.url, "--api-key-file", "key"]
-    done = CliRunner().invoke(app, [*words, "--tasks", "chats.csv", "--executor", "local"])
+    done = CliRunner().invoke(
+        app, [*words, "--tasks", "chats.csv", "--executor", "local", "--max-refused-share=0.05"]
+    )
     assert done.exit_code == 0, done.output
     printed = " ".join(done.stdout.split())
     assert "chats exact match 40 72.5 ± 7.1 1 refused of 40 answers" in printed  # 29 of 40
@@ -288,7 +289,7 @@ def test_too_many_endpoint_refusals_fail_the_job_and_a_rerun_asks_again(server):
     with pytest.raises(JobError, match=r"(?s)refused too many requests.*--max-refused-share"):
         evaluate(server, "chats.csv")
     server.filtered = "nothing"
-    assert evaluate(server, "chats.csv").rows[0]["value"] == 0.75
+    assert evaluate(server, "chats.csv", keep_old_inputs=True).rows[0]["value"] == 0.75
 
 
 def test_task_yaml_finds_its_data_and_few_shot_files_and_is_scored_by_a_reward_function(server):
@@ -407,3 +408,28 @@ def test_own_rows_need_a_context_for_all_but_one_percent_of_them(trained_model, 
         path.write_text("\n".join(json.dumps({"question": text, "answer": "yes"}) for text in questions))
         needed += tokens_needed(manager, [whole_file(str(path))], tokenizer).values()
     assert needed[0] < 500 < needed[1]
+
+
+def test_context_check_counts_tools_the_trained_prompt_and_every_row_of_a_defined_task(
+    trained_model, tmp_path
+):
+    base = load_tokenizer(trained_model.tokenizer)
+    template = b"{{ tools }}{% for message in messages %}{{ message.content }}{% endfor %}"
+    tokenizer = Tokenizer(base.data, files={**base.companions(), TEMPLATE_NAME: template})
+    long_text = "Why not? " * 300
+
+    def measure(name, rows, definitions=(), **options):
+        write_rows(tmp_path / name, rows)
+        manager = TaskManager("", {}, {}, definitions, ())
+        [needed] = tokens_needed(manager, [whole_file(str(tmp_path / name))], tokenizer, **options).values()
+        return needed
+
+    row = {"question": "Why?", "answer": "So."}
+    tools = [{"type": "function", "function": {"name": "f", "description": long_text}}]
+    assert measure("mine.jsonl", [row]) < 300 < measure("mine.jsonl", [row | {"tools": tools}])
+    config = EvaluateConfig(writing=GenerativeConfig(trained_prompt="own_rows"))
+    assert measure("mine.jsonl", [row], config=config, trained=PromptDefaults(system_prompt=long_text)) > 300
+    definition = {"kind": "multiple_choice", "name": "why", "query": "{{ question }}", "choices": ["a", "b"]}
+    (tmp_path / "why.yaml").write_text(json.dumps(definition | {"gold": "{{ 0 }}"}))
+    rows = [row] * 9 + [row | {"question": long_text}]
+    assert measure("why.jsonl", rows, [whole_file(str(tmp_path / "why.yaml"))]) > 300

@@ -87,10 +87,12 @@ def test_finished_evaluation_runs_again_if_the_server_reveals_nothing(server):
     assert len(server.received) == 4
 
 
-def test_interrupted_evaluation_continues_if_the_server_shows_no_change(server):
+def test_interrupted_evaluation_continues_only_on_request_if_the_model_may_have_changed(server):
     server.card = VLLM[0]
     interrupt(server)
-    assert score(server) == 1
+    with pytest.raises(InputChangedError, match="--keep-old-inputs"):
+        score(server)
+    assert score(server, keep_old_inputs=True) == 1
     assert len(server.received) == 1
 
 
@@ -157,3 +159,10 @@ def test_fingerprint_of_a_served_model_depends_on_its_weights_and_options(traine
     index = folder / "index.json"
     index.write_text(index.read_text() + " ")  # it holds the checksums of the weights
     assert fingerprint_model(model) not in ("", first)
+
+
+def test_typed_temperature_is_not_dropped_when_the_server_rejects_it(server):
+    rejection = {"error": {"message": "Unsupported value: 'temperature' does not support 0 with this model."}}
+    server.events = dict.fromkeys(range(20), lambda handler: handler.answer(400, rejection))
+    with pytest.raises(JobError, match="rejects the field temperature"):
+        score(server, temperature=0)

@@ -13,6 +13,9 @@ import tokenmill
 from tokenmill.alignment.reinforcement.judge import JudgeHistory, rate_cases
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, EndpointError, InputError
+from tokenmill.evaluation.evaluate_config import GenerativeConfig
+from tokenmill.evaluation.remote import remote_generator
+from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.batch.backends import EndpointBackend
 from tokenmill.inference.batch.rows import BatchRequest
 from tokenmill.inference.configs import EndpointConfig
@@ -168,6 +171,10 @@ def test_persistent_overload_raises_but_a_repeated_error_reply_counts_as_a_refus
         is_generated(server.config)
     play(server, *[reply("Half", "error")] * 2)
     assert not is_generated(server.config)
+    play(server, *[reply("Half", "error")] * 2)
+    problem = Problem(id="p", task="t", prompt_version="1", query="Hi", answers=("a",), judge="reply")
+    with Endpoint(server.config) as endpoint, pytest.raises(InputError, match="--max-refused-share"):
+        list(remote_generator(endpoint, GenerativeConfig())([problem]))
 
 
 @pytest.mark.parametrize(("name", "value"), [("temperature", 0.5), ("top_k", 1), ("response_format", 1)])

@@ -76,3 +76,13 @@ def test_unfinished_run_error_suggests_resume_only_if_the_job_is_not_queued(
     ledgers.launch(make_training(tmp_path), "aa", "slurm")
     with pytest.raises(InputError, match=f"or tokenmill {command} "):
         resolve_model(str(tmp_path))
+
+
+def test_failed_training_must_be_named_by_its_step_unlike_a_stopped_one(tmp_path):
+    folder = make_training(tmp_path)
+    ledgers.write(folder, "progress/step-000100/index.json")
+    ledgers.attempt(folder, 0, "aa-0", "stopped")
+    resolve_model(str(tmp_path)).refuse_unintended_weights()
+    ledgers.attempt(folder, 0, "aa-1", "error", sequence=[0, 1])
+    with pytest.raises(InputError, match=r"(?s)has failed.*@100"):
+        resolve_model(str(tmp_path)).refuse_unintended_weights()

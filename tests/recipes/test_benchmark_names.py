@@ -161,11 +161,11 @@ def test_uncached_benchmark_without_network_raises_an_error_naming_the_cache(
     assert str(cache_folder()) in caught.value.expected
 
 
-def test_missing_pinned_parquet_conversion_falls_back_to_the_latest_and_records_it(hub: Any) -> None:
+def test_missing_pinned_parquet_conversion_is_not_replaced_by_the_latest(hub: Any) -> None:
     files = {"plain_text/validation/0000.parquet": PIQA}
-    commit = publish(hub, "ybisk/piqa", files, branch="refs/convert/parquet")
-    url = source_of(fetch("piqa", rows_of("piqa")))
-    assert url == f"hf://datasets/ybisk/piqa@{commit}/plain_text/validation/*.parquet"
+    publish(hub, "ybisk/piqa", files, branch="refs/convert/parquet")
+    with pytest.raises(InputError, match=r"(?s)pinned commit.*piqa@refs/convert/parquet"):
+        fetch("piqa", rows_of("piqa"))
 
 
 def test_benchmark_whose_hub_revision_lacks_its_files_raises_input_error(hub: Any) -> None:

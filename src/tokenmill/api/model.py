@@ -76,6 +76,7 @@ class TextKeywords(TypedDict, total=False):
     temperature: float
     top_k: int
     top_p: float
+    min_p: float
     repetition_penalty: float
     seed: int
     stop: str | Sequence[str]

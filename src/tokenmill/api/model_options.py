@@ -248,7 +248,7 @@ class ModelLoadOptions:
         # This must come first, because a model on the Hub is checked before it is downloaded.
         allow_imports(self.allow_modules or ())
         source = resolve_model(place, self.tokenizer)
-        source.refuse_earlier_stage()
+        source.refuse_unintended_weights()
         return source
 
     def _engine_config(self) -> EngineConfig:
@@ -354,6 +354,12 @@ class TextOptions:
             "--top-p", help="Sample from the most probable tokens that together have this probability."
         ),
     ] = None
+    min_p: Annotated[
+        float | None,
+        typer.Option(
+            "--min-p", help="Sample from the tokens with at least this share of the top probability."
+        ),
+    ] = None
     repetition_penalty: Annotated[
         float | None,
         typer.Option(
@@ -387,6 +393,7 @@ class TextOptions:
             temperature=self.temperature or 0.0,
             top_k=self.top_k or 0,
             top_p=1.0 if self.top_p is None else self.top_p,
+            min_p=self.min_p or 0.0,
             seed=self.seed,
         )
 

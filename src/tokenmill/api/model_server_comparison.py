@@ -78,11 +78,15 @@ class ServerComparison:
             return
         change = current.describe_change(recorded) if current and recorded else ""
         is_new_request = self._is_run_complete and (options.uses_new or not self._is_resume)
-        if not (change or is_new_request):
+        is_evaluation = job.kind.stage == "evaluation" and not self._is_resume
+        is_interrupted = not is_finished and bool(storage.list_names(storage.join(job_url, "progress")))
+        may_mix_models = is_evaluation and is_interrupted
+        if not (change or is_new_request or may_mix_models):
             return
         problem = _describe_doubt(config.model, change, is_reachable=current is not None)
 
-        restarts_unasked = job.kind.stage == "evaluation" and current is not None and not self._is_resume
+        # Without a sign of another model, the user decides whether an interrupted job's answers are lost.
+        restarts_unasked = is_evaluation and current is not None and bool(change or is_new_request)
         if options.keeps_old:
             if current and not is_finished:
                 self._continue_with(current, job_url, problem, config)

@@ -6,7 +6,7 @@ gets the next ``endpoint.revision``, and so a new folder. The earlier results st
     the server shows that the model is   an evaluation   any other job, or with resume
     the same                             is kept         is kept
     another                              starts again    is refused
-    nothing, and the run is unfinished   continues       continues
+    nothing, and the run is unfinished   is refused      continues
     nothing, and the run is complete     starts again    is refused, but resume keeps it
 
 ``--keep-old-inputs`` and ``--use-new-inputs`` replace each refusal and each new start.

@@ -19,6 +19,7 @@ from tokenmill.evaluation.grading.replies import (
     reply_limits,
 )
 from tokenmill.evaluation.grading.tool_calls import dump_value, parse_served
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
@@ -140,6 +141,8 @@ def _generate_batch(
         )
         samples_by_prompt: _Replies = {}
         for prompt, samples in zip(prompts, outputs, strict=True):
+            if config.max_refused_share <= MAX_REFUSED_SHARE:
+                _refuse_server_errors(prompt, samples)
             opening = "" if is_chat else opened_reasoning(prompt.text)
             samples_by_prompt[prompt] = [_with_reasoning(sample, opening) for sample in samples]
         return samples_by_prompt
@@ -215,6 +218,19 @@ def _ask_with_reasoning_limit(
         num_tokens //= 2
         replies |= ask(prompts, max(num_tokens, limits.answer_tokens))
     return replies
+
+
+def _refuse_server_errors(prompt: TextPrompt, samples: Sequence[GeneratedText]) -> None:
+    """Raise ``InputError`` if the server has failed on a prompt, which would lower the model's score."""
+    for sample in samples:
+        if sample.is_server_error:
+            raise InputError(
+                "the server fails on a prompt at every try",
+                where=prompt.name,
+                got=sample.refusal,
+                fix="check the server's log; or count such prompts as empty answers: "
+                "--max-refused-share 0.05, or in a job's config writing.max_refused_share=0.05",
+            )
 
 
 def _build_response(

@@ -160,14 +160,22 @@ class ResolvedModel:
             return replace(origin, description=f"{origin.description}, an adapter of {base}")
         return origin
 
-    def refuse_earlier_stage(self) -> None:
-        """Raise ``InputError`` if a run was named, and these weights are not those of its last training job.
+    def refuse_unintended_weights(self) -> None:
+        """Raise ``InputError`` if a run was named, and these weights are not its one final model.
 
-        That job may be incomplete, or may have written only an adapter.
+        The run may end in several models. Its last training job may have broken off, or may have written
+        only an adapter. The newest checkpoint of a job that is running or was stopped is accepted.
         """
-        if self.run != self.place or not self.result or not self.origin.caveat:
+        if self.run != self.place or not self.origin.caveat:
             return
+        if self.origin.is_ambiguous:
+            raise InputError(self.origin.caveat, where=self.place, fix=self.origin.fix)
         folders = folders_of(storage.absolute(self.run))
+        if not self.result:
+            from tokenmill.inference.unfinished_runs import refuse_broken_training
+
+            refuse_broken_training(self.run, folders[self.job], self.exact_name)
+            return
         names = list(folders)
         for name in names[names.index(self.job) + 1 :]:
             manifest = folders[name].manifest()

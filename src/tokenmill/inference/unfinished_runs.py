@@ -73,6 +73,23 @@ def refuse_unfinished_training(run: str, place: str, job: str = "") -> None:
         )
 
 
+def refuse_broken_training(run: str, training: JobFolder, checkpoint: str) -> None:
+    """Raise InputError if an unfinished training job has failed or was killed, and nothing continues it.
+
+    ``checkpoint`` is the name of the job's newest checkpoint.
+    """
+    attempts = training.read_first_ranks()
+    last = max(attempts, key=lambda attempt: (attempt.sequence, attempt.started), default=None)
+    has_broken_off = last is not None and last.outcome not in ("stopped", "done")
+    if has_broken_off and not training.is_cancelled() and not may_be_running(run, training):
+        raise InputError(
+            f"the training job {training.job.name} has failed or was killed before it was complete",
+            where=run,
+            fix=f"{_name_next_command(run, training)}; or name its newest checkpoint: "
+            + shlex.quote(checkpoint),
+        )
+
+
 def refuse_untrained(run: str, place: str, last_job: str, training: JobFolder) -> None:
     """Raise InputError if a run's last model is only the one that an unfinished training job starts from."""
     if is_untrained(folders_of(run)[last_job]):

@@ -31,6 +31,8 @@ class WeightsOrigin:
     """The reason why these may not be the weights that the user means. Empty if there is none."""
     fix: str = ""
     """A command that resolves the caveat."""
+    is_ambiguous: bool = False
+    """Whether the name could equally mean another model."""
 
     @property
     def warning(self) -> str:
@@ -145,7 +147,8 @@ def _find_origin_in_run(run: str, job: str, port: str, description: str) -> Weig
         return WeightsOrigin(
             description=description,
             caveat="the run has several final models",
-            fix=f"to use another one, name {', '.join(result_names[name] for name in other_final_jobs)}",
+            fix=f"name one of {', '.join(result_names[name] for name in (job, *other_final_jobs))}",
+            is_ambiguous=True,
         )
     return WeightsOrigin(description=description)
 

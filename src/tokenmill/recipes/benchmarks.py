@@ -722,9 +722,10 @@ class Benchmarking:
         for name, facts in self._model_facts.items():
             if self._options.truncate or facts.tokenizer is None or not facts.context_tokens:
                 continue
-            if (facts.tokenizer.sha256, facts.context_tokens) in checked:
+            key = (facts.tokenizer.sha256, facts.context_tokens, facts.trained_prompt.system_prompt)
+            if key in checked:
                 continue
-            checked.add((facts.tokenizer.sha256, facts.context_tokens))
+            checked.add(key)
             tokens_by_task = self._tokens_needed(recipe, name, facts.tokenizer) if self._own else {}
             if self._requests_folder:
                 tokens_by_task |= request_tokens(self._requests_folder, facts.tokenizer)
@@ -781,7 +782,8 @@ class Benchmarking:
             values.suite, values.formats, values.asks, definitions, shots, values.conversations
         )
         manager.name_tasks(items)
-        return tokens_needed(manager, items, tokenizer, values.max_items)
+        trained = self._model_facts[name].trained_prompt
+        return tokens_needed(manager, items, tokenizer, values.max_items, config=values, trained=trained)
 
     def _where(self, key: str) -> str:
         """Return the location of an option for an error: its flag, or its key in the recipe."""

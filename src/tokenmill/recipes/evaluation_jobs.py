@@ -16,6 +16,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.user_functions import locate_function, names_function
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
+from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.evaluation.tasks.manager import TaskManager
@@ -203,10 +204,11 @@ def _check_context(
         options.suite, options.formats, options.asks, definitions, shots, options.conversations
     )
     manager.name_tasks(items)
-    own_rows = [
-        piece for piece in items if manager.holds_conversations(piece) or manager.holds_choice_rows(piece)
-    ]
-    for task, num_tokens in tokens_needed(manager, own_rows, facts.tokenizer, options.max_items).items():
+    own_rows = [piece for piece in items if manager.format_of(piece) not in BENCHMARKS]
+    needed = tokens_needed(
+        manager, own_rows, facts.tokenizer, options.max_items, config=options, trained=facts.trained_prompt
+    )
+    for task, num_tokens in needed.items():
         if num_tokens > context:
             raise ConfigError(
                 f"the model's context is too short for {task}",

@@ -4,29 +4,37 @@
 the benchmarks.
 """
 
+import heapq
 import itertools
 import json
+import statistics
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
 from tokenmill.errors import InputError
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.harness.folder import MANIFEST, REQUESTS, ROLLING, readable
+from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.core import CORE_TASKS
-from tokenmill.evaluation.tasks.items import Item, Problem
+from tokenmill.evaluation.tasks.items import PREPARED, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
-from tokenmill.inference.trained_prompt import read_defaults
+from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
 from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.defaults import PromptDefaults
+from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.files import load_tokenizer
+from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["ModelFacts", "facts_of", "request_tokens", "tokens_needed"]
 
 _NUM_MEASURED = 32
 """The number of prompts of each file whose length is measured."""
+_MAX_PREPARED = 2048
+"""The number of prepared items of each file that are read. Such files can be large."""
 _NUM_MEASURED_REQUESTS = 5
 """The number of measured prompts of each lm-eval task, low since there may be hundreds of tasks."""
 
@@ -89,28 +97,70 @@ def facts_of(
 
 
 def tokens_needed(
-    manager: TaskManager, items: Iterable[Piece], tokenizer: Tokenizer, limit: int = 0
+    manager: TaskManager,
+    items: Iterable[Piece],
+    tokenizer: Tokenizer,
+    limit: int = 0,
+    *,
+    config: EvaluateConfig | None = None,
+    trained: PromptDefaults | None = None,
 ) -> dict[str, int]:
     """Return the context length in tokens that each task needs, by the task's name.
 
-    For a benchmark, whose long prompts usually lose few-shot examples, this is the median of its first items.
-    The user's own rows would lose a part of the question, so all but 1 % of them have to fit.
+    For a benchmark or a defined task, whose long prompts usually lose few-shot examples, this is the median
+    of its first items. The user's own rows would lose a part of the question, so all but 1 % of them have to
+    fit without their examples. ``config`` is that of the evaluation job, and ``trained`` the prompt that the
+    model was fine-tuned with.
     """
+    config = config or EvaluateConfig()
+    writing = config.writing
+    trained = trained or PromptDefaults()
+    task_choice = PromptChoice(trained_prompt=writing.trained_prompt is True)
+    task_tokenizer = tokenizer.with_prompt_defaults(task_choice.choose(trained))
+    row_choice = PromptChoice(
+        system_prompt=writing.system_prompt, trained_prompt=bool(writing.trained_prompt)
+    )
+    row_tokenizer = tokenizer.with_prompt_defaults(row_choice.choose(trained))
+
     needed: dict[str, int] = {}
     for piece in items:
-        if manager.format_of(piece) in CORE_TASKS:  # left truncation is part of their definition
+        name = manager.format_of(piece)
+        if name in CORE_TASKS:  # left truncation is part of their definition
             continue
-        if manager.holds_conversations(piece) or manager.holds_choice_rows(piece):
-            rows = sorted(manager.read(piece, limit), key=lambda item: len(item.query), reverse=True)
-            if rows:  # tokenizing every row would delay the start
-                longest = rows[int(Tolerance().broken_share * len(rows))]
-                needed[manager.task_of(piece)] = _count_tokens(longest, tokenizer)
-            continue
+        is_plain_rows = manager.holds_conversations(piece) or manager.holds_choice_rows(piece)
         first_items = list(itertools.islice(manager.read(piece), min(limit or _NUM_MEASURED, _NUM_MEASURED)))
-        if lengths := sorted(_count_tokens(item, tokenizer) for item in first_items):
-            name = first_items[0].task.partition(":")[0]
-            needed[name] = max(needed.get(name, 0), lengths[len(lengths) // 2])
+        if not first_items:
+            continue
+        task = manager.task_of(piece) if is_plain_rows else first_items[0].task.partition(":")[0]
+        lengths = [needed.get(task, 0)]
+        if not is_plain_rows:
+            counts = [_count_tokens(item, task_tokenizer, config) for item in first_items]
+            lengths.append(statistics.median_high(counts))
+        if name == PREPARED:
+            max_items = limit if is_plain_rows else min(limit or _MAX_PREPARED, _MAX_PREPARED)
+            rows = [replace(item, prefix="") for item in manager.read(piece, max_items)]
+            lengths.append(_measure_own_rows(rows, row_tokenizer, config))
+        elif name not in BENCHMARKS:
+            rows = list(manager.without_shots().read(piece, limit))
+            lengths.append(_measure_own_rows(rows, task_tokenizer, config))
+        needed[task] = max(lengths)
     return needed
+
+
+def _measure_own_rows(rows: Sequence[Item | Problem], tokenizer: Tokenizer, config: EvaluateConfig) -> int:
+    """Return the context length that all but 1 % of the rows fit into."""
+    num_tolerated = int(Tolerance().broken_share * len(rows))
+    # Tokenizing every row would delay the start, so only those with the most characters are measured.
+    longest = heapq.nlargest(2 * num_tolerated + _NUM_MEASURED, rows, key=_count_characters)
+    lengths = sorted((_count_tokens(item, tokenizer, config) for item in longest), reverse=True)
+    return lengths[num_tolerated] if lengths else 0
+
+
+def _count_characters(item: Item | Problem) -> int:
+    """Estimate the size of an item, including a chat's tools and tool calls."""
+    if isinstance(item, Item):
+        return len(item.query) + max(map(len, item.choices))
+    return len(item.query if item.chat is None else repr(item.chat))
 
 
 def request_tokens(written: str, tokenizer: Tokenizer) -> dict[str, int]:
@@ -134,10 +184,19 @@ def request_tokens(written: str, tokenizer: Tokenizer) -> dict[str, int]:
     return needed
 
 
-def _count_tokens(item: Item | Problem, tokenizer: Tokenizer) -> int:
-    """Return the context length that an item needs for its prompt and its answer."""
-    prompt = item.prefix + item.query
+def _count_tokens(item: Item | Problem, tokenizer: Tokenizer, config: EvaluateConfig) -> int:
+    """Return the context length that an item needs for its prompt, in the chat template, and its answer."""
+    writing = config.writing
+    text = item.prefix + item.query
+    chat = item.chat if isinstance(item, Problem) else None
+    if chat is None and (config.as_chat or (isinstance(item, Problem) and writing.as_chat)):
+        chat = Chat((Message("user", text),))
+    if chat is not None and tokenizer.special.chat_template:
+        options = {**template_options(writing.chat_template_kwargs), **chat.options}
+        num_tokens = len(prompt_ids(tokenizer, replace(chat, options=options)))
+    else:
+        num_tokens = len(tokenizer.encode(text))
     if isinstance(item, Item):
-        return len(tokenizer.encode(prompt + max(item.choices, key=len)))
-    num_tokens = len(tokenizer.encode(prompt))
-    return num_tokens + min(item.max_new_tokens, num_tokens)  # a prompt gets at least half of the context
+        return num_tokens + len(tokenizer.encode(max(item.choices, key=len)))
+    reply_tokens = min(item.max_new_tokens, writing.max_new_tokens or item.max_new_tokens)
+    return num_tokens + min(reply_tokens, num_tokens)  # a prompt gets at least half of the context

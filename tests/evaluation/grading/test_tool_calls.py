@@ -32,6 +32,11 @@ SPELLED = '<tool_call>{"name": "f", "arguments": {}}</tool_call>'
     [
         ([{"x": "april 1 2024"}], [{"x": "April 1, 2024"}], ""),
         ([{"x": [{"a": "B"}, 2]}], [{"x": [{"a": "b"}, 2.0]}], ""),
+        ([{"x": "new-york, U.S. 1,000"}], [{"x": "New York US 1000"}], ""),
+        *(
+            ([{"x": given}], [{"x": wanted}], "wrong_value: x")
+            for given, wanted in [("6*3", "6/3"), ("1.5", "15"), ("-5", "5"), ("1, 2", "12"), ("x-y", "xy")]
+        ),
         ([{"x": [1, 2]}], [{"x": [2, 1]}], "wrong_value: x"),
         ([{"x": [1]}], [{"x": [1, 2]}], "wrong_value: x"),
         *(([{"n": value}], [{"n": 1}], "wrong_value: n") for value in (1.0, "1", True, None)),
@@ -51,8 +56,8 @@ def test_tool_call_comparison_reports_the_expected_mismatch_reason(given, expect
     assert find_mismatch(calls, wanted, TOOLS) == remark
 
 
-def test_exact_tool_call_match_distinguishes_punctuation_that_bfcl_ignores():
-    reply = parse_served("", [{"name": "f", "arguments": {"x": "6*3"}}], TOOLS)
+def test_exact_tool_call_match_distinguishes_spellings():
+    reply = parse_served("", [{"name": "f", "arguments": {"x": "6 / 3"}}], TOOLS)
     scores = grade_calls(reply, [ToolCall("f", {"x": "6/3"})]).scores
     assert scores == {"call_match": 1, "call_exact_match": 0, "call_name_match": 1}
 

@@ -94,3 +94,31 @@ def test_missing_benchmark_columns_never_surface_as_key_error_or_attribute_error
             errors.append(str(error))
     assert errors
     assert not [error for error in errors if "KeyError" in error or "AttributeError" in error]
+
+
+@pytest.mark.parametrize("choices", [{}, {"choices": CHOICES}])
+def test_passage_is_shown_or_the_file_is_refused(tmp_path, choices):
+    row = {"question": "Which?", "passage": "It purrs.", "answer": "a cat", **choices}
+    path = write_lines(tmp_path / "pets.jsonl", [row])
+    with pytest.raises(InputError, match="input: passage"):
+        read(path)
+    assert "It purrs." in read(path, columns={"input": "passage"})[0].query
+    assert "It purrs." not in read(path, columns={"prompt": "question"})[0].query
+
+
+def test_options_that_the_model_would_not_see_are_refused(tmp_path):
+    path = write_lines(tmp_path / "pets.jsonl", [{"question": "Which?", "options": CHOICES, "answer": "A"}])
+    with pytest.raises(InputError, match="choices: options"):
+        read(path)
+    assert read(path, columns={"choices": "options"})[0].gold == 0
+
+
+def test_false_label_drops_a_row_only_where_it_marks_a_bad_answer(tmp_path):
+    def count_rows(column, **options):
+        rows = [{"question": "Is it?", column: "no", "label": label} for label in (True, False)]
+        return len(read(write_lines(tmp_path / "quiz.jsonl", rows), **options))
+
+    assert count_rows("answer") == count_rows("completion", judge="reward") == 2
+    assert count_rows("completion") == count_rows("output", columns={"label": "label"}) == 1
+    with pytest.raises(InputError, match="--completion-column"):
+        count_rows("output")

@@ -18,7 +18,7 @@ from tokenmill.data.readers import Account, read_documents
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
-from tokenmill.inference.batch.rows import read_rows, result_line
+from tokenmill.inference.batch.rows import BatchRequest, read_rows, reject_incomplete, result_line
 from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
@@ -325,3 +325,19 @@ def test_killed_tensor_parallel_rank_fails_the_batch_attempt_and_the_retry_resum
     assert 4 <= len(kept.read_bytes().splitlines()) < len(ROWS)
     batch.run(config, second)
     assert list(written(second)) == [row["id"] for row in ROWS]
+
+
+@pytest.mark.parametrize(
+    ("api", "options", "body", "reason"),
+    [
+        ("chat", {}, {}, "cut_off"),
+        ("chat", {"format": "openai"}, {}, "cut_off"),
+        ("chat", {"format": "openai"}, {"max_tokens": 9}, None),
+        ("chat", {"max_new_tokens": 9}, {}, None),
+        ("completions", {}, {}, None),
+    ],
+)
+def test_chat_answer_that_the_default_limit_cuts_off_is_a_failure(api, options, body, reason) -> None:
+    answer = {"response": {"choices": [{"text": "Half", "finish_reason": "length"}]}}
+    request = BatchRequest(row=0, name="r", api=api, body=body)
+    assert reject_incomplete(answer, request, BatchConfig(**options)).get("reason") == reason

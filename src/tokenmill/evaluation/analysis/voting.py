@@ -63,9 +63,9 @@ class VotingConfig:
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
     """Sampling options of the judge."""
     max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
-    """Maximum share of the pairs that the judge's server may refuse, as a content filter might.
+    """Maximum share of the pairs that may be unclear.
 
-    Refused pairs count as unclear.
+    A pair is unclear if a reply has no verdict, or if the judge's server refuses it, as a content filter might.
     """
 
     def __post_init__(self) -> None:
@@ -104,7 +104,7 @@ def run(config: VotingConfig, task: Task) -> None:
     Raises:
         EndpointError: the judge does not answer.
         IdentityError: a problem has different prompts in two evaluations.
-        InputError: no two models have answered the same problem, or the judge gives no verdicts.
+        InputError: no two models have answered the same problem, or too many pairs get no verdict.
     """
     pairs = list(_answer_pairs(_answers(config, task), config.num_problems))
     with (
@@ -129,7 +129,7 @@ def run(config: VotingConfig, task: Task) -> None:
             f"the judge refused {len(refused)} of {len(pairs)} pairs; "
             f"the first refusal: {refused[0]['refusal']}"
         )
-    _write([record_by_key[answer_pair.key] for answer_pair in pairs], task)
+    _write([record_by_key[answer_pair.key] for answer_pair in pairs], task, config.max_refused_share)
 
 
 def _make_journal_key(config: VotingConfig) -> str:
@@ -254,17 +254,20 @@ def verdict_of(text: str) -> str | None:
     return verdicts[-1].lower() if verdicts else None
 
 
-def _write(records: Sequence[Record], task: Task) -> None:
+def _write(records: Sequence[Record], task: Task, max_unclear_share: float) -> None:
     """Write the votes and the unclear pairs, and report the counts for each pair of models."""
     clear = [record for record in records if record["winner"]]
     unclear = [record for record in records if not record["winner"]]
-    if not clear:
+    if not clear or len(unclear) > max_unclear_share * len(records):
+        fix = "use a model that follows instructions, with api: chat if it can; or raise max_new_tokens"
+        if clear:
+            fix += f"; or rate the models on the rest: --set jobs.{task.job.name}.config.max_refused_share=1"
         raise InputError(
-            "the judge gave no clear verdict for any pair of answers",
+            f"the judge gave no clear verdict for {len(unclear):,} of {len(records):,} pairs of answers",
             where="endpoint",
             expected='judgements that end with "Verdict: 1", "Verdict: 2" or "Verdict: tie"',
             got=unclear[0].get("refusal") or repr(unclear[0]["said"][0][-200:]),
-            fix="use a model that follows instructions, with api: chat if it can; or raise max_new_tokens",
+            fix=fix,
         )
     for port, group in (("votes", clear), ("unclear", unclear)):
         with task.output(f"{port}/{port}.jsonl") as file:

@@ -3,7 +3,8 @@
 The rules are those of the Berkeley Function Calling Leaderboard (BFCL; Patil et al., ICML 2025): the same
 number of calls in any order, each with the expected name and arguments. BFCL lists the accepted values of an
 argument by hand, but a conversation gives only one value. So here an argument is optional if its value is the
-default in the tool's schema.
+default in the tool's schema. BFCL also ignores signs, decimal points and operators in strings, which count
+here.
 
 >>> find_mismatch([ToolCall("weather", {"city": "new york"})], [ToolCall("weather", {"city": "New York"})])
 ''
@@ -12,6 +13,7 @@ default in the tool's schema.
 """
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -25,11 +27,11 @@ from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []
 
-_IGNORED_IN_STRINGS = str.maketrans("'", '"', " ,./-_*^")
-"""Translation table for comparing strings as BFCL does, where "April 1, 2024" equals "april 1 2024".
-
-It drops spaces and some punctuation, and turns single quotes into double quotes.
-"""
+_THOUSANDS_COMMA = re.compile(r"(?<=\d),(?=\d{3}(?!\d))")
+_WORD_PUNCTUATION = re.compile(r"(?<=[^\W\d])\.(?!\d)|(?<=[^\W\d]{2})-(?=[^\W\d]{2})|[,_]")
+"""Matches a period after a letter, a hyphen between words, a comma or an underscore."""
+_NEEDLESS_SPACE = re.compile(r"(?<!\d) | (?!\d)")
+"""Matches a space, unless it separates two numbers."""
 _ANY_MARKUP = ReplyFormat(
     tuple(region for regions in CALL_REGIONS.values() for region in regions), lambda _: ""
 )
@@ -130,9 +132,9 @@ def _compare_objects(given: Mapping[str, Any], wanted: Mapping[str, Any], schema
 
 
 def _is_same(given: Any, wanted: Any, schema: Any) -> bool:
-    """Return whether an argument's value matches the expected value, by BFCL's lenient rules."""
+    """Return whether an argument's value matches the expected value."""
     if isinstance(given, str) and isinstance(wanted, str):
-        return given.translate(_IGNORED_IN_STRINGS).lower() == wanted.translate(_IGNORED_IN_STRINGS).lower()
+        return _normalize(given) == _normalize(wanted)
     if isinstance(given, Mapping) and isinstance(wanted, Mapping):
         return not _compare_objects(given, wanted, schema)
     if isinstance(given, list) and isinstance(wanted, list):
@@ -143,6 +145,17 @@ def _is_same(given: Any, wanted: Any, schema: Any) -> bool:
         return False
     # In Python, True equals 1, but a boolean must not match a number here.
     return bool(given == wanted) and isinstance(given, bool) == isinstance(wanted, bool)
+
+
+def _normalize(text: str) -> str:
+    """Remove the differences of spelling that do not change a string's meaning.
+
+    >>> _normalize("April 1, 2024"), _normalize("-1,000.5 * x")
+    ('april1 2024', '-1000.5*x')
+    """
+    text = _THOUSANDS_COMMA.sub("", text.lower().replace("'", '"'))
+    words = _WORD_PUNCTUATION.sub(" ", text).split()
+    return _NEEDLESS_SPACE.sub("", " ".join(words))
 
 
 def _read_keyword(schema: Any, name: str) -> Any:

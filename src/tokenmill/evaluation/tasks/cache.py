@@ -150,8 +150,12 @@ def _list_published_files(publication: Publication) -> tuple[str, list[str]]:
     except InputError as error:
         if not (publication.branch and error.tag == "no_such_revision"):
             raise
-        _log.warning("%s no longer exists, so the newest commit of %s is used", url, publication.branch)
-        files = list_input(_COMMIT.sub(f"@{publication.branch}", url))
+        raise InputError(
+            "the Hub no longer has its pinned commit, and a newer one may have other items",
+            where=url,
+            fix=f"copy {cache_folder()} from a machine that has the benchmark; or download "
+            f"{_COMMIT.sub(f'@{publication.branch}', url)}, and name the file after the benchmark",
+        ) from error
     commit = _COMMIT.search(files[0].url) if files else None
     if commit:  # replace the revision in the URL with the commit that it resolved to
         url = re.sub("(?<=/)([^/@]+)@(?:refs/convert/)?[^/]+", rf"\1{commit[0]}", url, count=1)

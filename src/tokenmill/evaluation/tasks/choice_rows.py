@@ -10,6 +10,7 @@ right choice, its letter, or its text. The notation is inferred from the rows.
 
 import ast
 import dataclasses
+import itertools
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,7 @@ from tokenmill.data.rows import read_strictly
 from tokenmill.errors import FormatError, InputError
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.formulations import LETTERS
+from tokenmill.evaluation.tasks.hidden_columns import refuse_hidden_columns
 from tokenmill.evaluation.tasks.questions import Benchmark, GenerativeQuestion, Listing, Question, Row, spaced
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.row_formats import NAMES
@@ -27,10 +29,12 @@ __all__: list[str] = []
 
 _COLUMN_NAMES = {
     "prompt": NAMES["prompt"],
+    "input": NAMES["input"],
     "choices": ("choices",),
     "completion": ("answer", *NAMES["completion"]),
 }
 """The names under which each column may appear in a file. The first that a row has is used."""
+_NUM_PROBED = 100
 _QUOTED = r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'"""
 _PRINTED_LIST = re.compile(rf"\[\s*(?:(?:{_QUOTED})[,\s]*)*\]")
 """Matches a list of strings as Python or NumPy prints it, which is how pandas and datasets write CSV."""
@@ -99,6 +103,21 @@ def build_choice_benchmark(
         licence="unknown",
         id_key="",  # the user's ids need not be unique
     )
+
+
+def refuse_hidden_passages(piece: Piece, config: ConversationsConfig) -> None:
+    """Raise ``InputError`` if the first rows of a file have a passage that their questions leave out."""
+    if "prompt" in config.columns:
+        return
+    for row in itertools.islice(_read_whole_file(piece, config), _NUM_PROBED):
+        try:
+            question, choices, _ = _read_cells(row, config)
+        except ValueError:
+            return  # reading the items will report this row
+        _, unused = split_choice_row(config.hide_answers(row), config)
+        # The choices are shown, so columns that repeat them under their letters hide nothing.
+        others = {name: cell for name, cell in unused.items() if name not in tuple(LETTERS)}
+        refuse_hidden_columns(others, "\n".join([question, *choices]), piece.name)
 
 
 def split_choice_row(row: Row, config: ConversationsConfig) -> tuple[str, Row]:
@@ -173,7 +192,16 @@ def _read_cells(row: Any, config: ConversationsConfig) -> tuple[str, tuple[str, 
             raise ValueError(f"the column {name} is empty")
         cells.append(row[name])
     question, choices, answer = cells
-    return _as_text(question), _read_choices(choices), answer
+    return _add_context(_as_text(question), row, config), _read_choices(choices), answer
+
+
+def _add_context(question: str, row: Row, config: ConversationsConfig) -> str:
+    """Put the text of a row's column ``input`` or ``context`` before its question."""
+    if "prompt" in config.columns and "input" not in config.columns:
+        return question
+    cell = row.get(_find_column(row, "input", config))
+    context = "" if cell is None else _as_text(cell)
+    return question if context in question else f"{context}\n\n{question}"
 
 
 def _read_choices(cell: Any) -> tuple[str, ...]:

@@ -12,12 +12,9 @@ A *piece* is a file or a byte range of it. A *judge* is the named rule that grad
 import dataclasses
 import fnmatch
 import itertools
-import json
 import re
-import shlex
-import string
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,6 +27,7 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.grading.answers import PYTHON, read_accepted
 from tokenmill.evaluation.grading.tool_calls import dump_calls
 from tokenmill.evaluation.tasks.file_names import task_name
+from tokenmill.evaluation.tasks.hidden_columns import refuse_hidden_columns
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, TOOL_CALLS, OnRow, Problem, check_item, ignore_row
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
 from tokenmill.tokens.chat.messages import Chat, ToolCall
@@ -77,8 +75,9 @@ class ConversationsConfig:
     tool_calls: bool = added(False)
     """Score tool calls as the task ``NAME_calls``. ``tokenmill evaluate`` sets this if a row ends in a call.
 
-    A row that offers tools and ends in plain text expects no call. ``call_match`` follows BFCL: calls may
-    have any order, default values may be left out, and strings ignore case, spaces and ``,./-_*^``.
+    A row that offers tools and ends in plain text expects no call. For ``call_match``, calls may
+    have any order, default values may be left out, and strings ignore case, spaces and the punctuation of
+    words. Unlike in BFCL, signs, decimal points and operators count.
     ``call_exact_match`` needs identical arguments, and ``call_name_match`` only the same names.
     """
     answer_columns: tuple[str, ...] = added(())
@@ -205,7 +204,7 @@ def read_conversations(
 
     Raises:
         InputError: no row gives a problem, more rows are malformed than fine-tuning tolerates, the file
-            is in a different encoding, or its rows have choices that the model would not be shown.
+            is in a different encoding, or the model would not be shown a row's passage or choices.
     """
     counts = Counter[str]()  # rows by the reason for leaving them out, or "kept"
     first_by_reason: dict[str, str] = {}  # for each reason, the place and the detail of its first row
@@ -233,7 +232,8 @@ def read_conversations(
                 continue
             counts["kept"] += 1
             if has_model and "prompt" not in config.columns:
-                _refuse_choice_columns(unused_names, piece)
+                unused_cells = {name: cell for name, cell in row.items() if f"column {name}" in unused_names}
+                refuse_hidden_columns(unused_cells, problems[0].query, piece.name)
             unused.update(unused_names)
             for problem in problems:
                 check_item(problem, place)
@@ -259,29 +259,6 @@ def _describe_unused(unused: Counter[str], piece: Piece, config: ConversationsCo
     return [f"the model is not shown these parts of {piece.name}: {', '.join(names[:_MAX_UNUSED_NAMES])}"]
 
 
-def _refuse_choice_columns(unused_names: Sequence[str], piece: Piece) -> None:
-    """Raise ``InputError`` if a row has choices in the columns A, B, …, which the model would not see."""
-    if "column A" not in unused_names or "column B" not in unused_names:
-        return
-    letters = [letter for letter in string.ascii_uppercase if f"column {letter}" in unused_names]
-    definition = {
-        "kind": "multiple_choice",
-        "name": "choices",
-        "query": "Question: {{ question }} Answer:",
-        "choices": ["{{ " + letter + " }}" for letter in letters],
-        "gold": "{{ " + json.dumps(letters) + ".index(answer) }}",
-    }
-    # The job cannot write to the user's working directory, so print a command. With `set -C`, the shell does
-    # not overwrite an existing file.
-    command = f"(set -C; echo {shlex.quote(json.dumps(definition))} > choices.yaml)"
-    raise InputError(
-        f"the columns {', '.join(letters)} look like choices, which the model would not be shown",
-        where=piece.name,
-        fix="to ask without them, name the prompt: --prompt-column NAME; to score multiple choice with the "
-        f"columns question and answer, add choices.yaml to the tasks:\n  {command}",
-    )
-
-
 def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> Iterator[tuple[str, Row]]:
     """Yield the rows of a piece, and raise an error at the end if any bytes could not be decoded.
 
@@ -305,6 +282,11 @@ def _check_counts(counts: Counter[str], first_by_reason: Mapping[str, str], *, i
             fix = "put the plain answer values into a column named answer, or choose another --judge"
         if reason == "tool_call":
             fix = "to score the calls, omit --judge and --no-chat; in a job: conversations.tool_calls=true"
+        if reason == "unclear_label":
+            fix = (
+                "to leave out the rows whose label is false: --columns '{label: label}'; to score all rows, "
+                "name the column of the right answers: --completion-column NAME"
+            )
         if reason == "no_column":
             fix = (
                 f"{_NAME_COLUMNS}; or score rows that have no answers with a reward function: "
@@ -325,12 +307,10 @@ def _build_problems(
     """Return the problems of a row, and the names of the row's parts that they do not use."""
     columns = PublishedRow(row).reward_columns()
     source = PublishedRow(columns, as_chat=config.as_chat)
-    # In preference data, a false `label` marks a bad answer, unless `label` is itself the answer column.
-    is_label_the_answer = config.columns.get("completion", "").lower() == "label"
-    if not is_label_the_answer and str(source.peek("label")).strip().lower() == "false":
-        raise RowError("undesirable", "its label is false")
-    # Find the expected answer: a text, a value inside that text, or tool calls.
     uses_reward = config.judge == REWARD
+    if not uses_reward:
+        _check_label(source, config)
+    # Find the expected answer: a text, a value inside that text, or tool calls.
     prompt, answer = _split_answer(source, needs_answer=not uses_reward)
     expected = final_answer(answer.get("content", "")).strip()
     calls = [] if uses_reward else [ToolCall.read(call) for call in answer.get("tool_calls", ())]
@@ -366,6 +346,23 @@ def _build_problems(
         return [problem], []
     problems = _separate_calls(problem, expected, calls) if config.tool_calls else [problem]
     return problems, [name for name in source.unused() if name.lower() not in _KNOWN_UNUSED]
+
+
+def _check_label(source: PublishedRow, config: ConversationsConfig) -> None:
+    """Raise ``RowError`` if a false label marks the row's answer as bad, as in KTO's data, or may do so.
+
+    Next to a reference answer, a label is only another fact about the row, as in a file of yes/no questions.
+    """
+    if str(source.peek("label")).strip().lower() != "false":
+        return
+    answer_column = config.columns.get("completion", source.name("completion")).lower()
+    if answer_column == "label":
+        return
+    is_declared = "label" in config.columns or source.name("label").lower() == "kto_tag"
+    if is_declared or answer_column in ("completion", ""):
+        raise RowError("undesirable", "its label is false")
+    if "completion" not in config.columns and answer_column in ("output", "response"):
+        raise RowError("unclear_label", f"its label is false, which may mean that its {answer_column} is bad")
 
 
 def _separate_calls(problem: Problem, text: str, calls: list[ToolCall]) -> list[Problem]:

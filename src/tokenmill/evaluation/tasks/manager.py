@@ -13,6 +13,7 @@ In a few-shot prompt, ``prefix`` is the part that items share: the instruction a
 examples differ per item and belong to ``query``. A zero-shot prompt is all in ``query``.
 """
 
+import copy
 import dataclasses
 import fnmatch
 import functools
@@ -27,7 +28,11 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.grading.tool_calls import load_calls
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.cache import source_of
-from tokenmill.evaluation.tasks.choice_rows import build_choice_benchmark, holds_choice_rows
+from tokenmill.evaluation.tasks.choice_rows import (
+    build_choice_benchmark,
+    holds_choice_rows,
+    refuse_hidden_passages,
+)
 from tokenmill.evaluation.tasks.conversations import (
     ConversationsConfig,
     holds_conversations,
@@ -134,6 +139,14 @@ class TaskManager:
             ConfigError: the paths of two files give the same name.
         """
         self._task_names = name_file_tasks(piece for piece in pieces if self.format_of(piece) == PREPARED)
+
+    def without_shots(self) -> "TaskManager":
+        """Return a manager that asks the same questions without few-shot examples."""
+        asks = {name: dataclasses.replace(self.options_of(name), num_shots=0) for name in self.benchmarks}
+        manager = copy.copy(self)
+        manager._asks = {**self._asks, **asks}  # noqa: SLF001 - the same class
+        manager._builders = {}  # noqa: SLF001 - the same class
+        return manager
 
     def task_of(self, piece: Piece) -> str:
         """Return the name of the task that a file of conversations or of questions with choices gives."""
@@ -310,6 +323,8 @@ class TaskManager:
 
     def _read_choice_rows(self, piece: Piece, on_row: OnRow) -> Iterator[Item | Problem]:
         """Read a file of questions, choices and answers as a zero-shot task, and record its metric."""
+        if self._has_model:
+            refuse_hidden_passages(piece, self._conversations)
         benchmark = build_choice_benchmark(piece, self._conversations, self.task_of(piece))
         requested = self._asks.get(OTHERS, PromptingConfig())
         formulation = requested.formulation or benchmark.formulation

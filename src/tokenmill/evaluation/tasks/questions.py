@@ -102,7 +102,7 @@ class Publication:
     sha256: str = ""
     """Checksum of the file. A URL with a Hub commit needs none."""
     branch: str = ""
-    """Branch that is read if the Hub no longer has the commit."""
+    """Branch that an error suggests if the Hub no longer has the commit."""
     rows: tuple[Row, ...] = field(default=(), hash=False)
     """The rows themselves, if they were published inside a paper. ``url`` then only credits the source."""
     cache_key: str = ""

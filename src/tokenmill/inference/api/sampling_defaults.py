@@ -15,9 +15,8 @@ from tokenmill.tokens.special import GENERATION_NAME
 
 __all__ = ["SamplingDefaults", "read_sampling_defaults"]
 
-_SUPPORTED = ("temperature", "top_k", "top_p", "repetition_penalty")
+_SUPPORTED = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 _UNSUPPORTED = {
-    "min_p": 0,
     "typical_p": 1,
     "epsilon_cutoff": 0,
     "eta_cutoff": 0,
@@ -53,8 +52,8 @@ class SamplingDefaults:
 def read_sampling_defaults(config: Mapping[str, Any]) -> SamplingDefaults:
     """Extract the sampling defaults from the parsed content of a ``generation_config.json``.
 
-    >>> read_sampling_defaults({"do_sample": True, "top_k": 20, "min_p": 0.1})
-    SamplingDefaults(values={'top_k': 20, 'temperature': 1.0}, ignored={'min_p': 0.1})
+    >>> read_sampling_defaults({"do_sample": True, "top_k": 20, "num_beams": 4})
+    SamplingDefaults(values={'top_k': 20, 'temperature': 1.0}, ignored={'num_beams': 4})
     """
     from tokenmill.inference.api.bodies import Options  # deferred: ``generate`` needs none of the API
 

@@ -66,7 +66,10 @@ class BatchConfig:
     json_schema: str = values.added("")
     """The text of a JSON schema that every answer must follow (structured outputs)."""
     max_new_tokens: int = 512
-    """Maximum tokens per answer. Requests of a batch file may override this, ``stops`` and ``sampling``."""
+    """Maximum tokens per answer. Requests of a batch file may override this, ``stops`` and ``sampling``.
+
+    With the default, a chat's answer that reaches the limit counts as a failed row.
+    """
     stops: tuple[str, ...] = ()
     """Stop strings, which are not included in the answer. The model's end tokens always stop it too."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)

@@ -220,6 +220,27 @@ def reject_empty(answer: Answer) -> Answer:
     return failure("empty", f"the model generated no text; finish_reason: {finish_reason or 'none'}")
 
 
+def reject_incomplete(answer: Answer, request: BatchRequest, config: BatchConfig) -> Answer:
+    """Turn an empty answer into a failure, and also a chat's answer that the default token limit cut off.
+
+    A limit that the user has chosen may cut answers, and a raw completion usually runs to the limit.
+    """
+    answer = reject_empty(answer)
+    if "reason" in answer or request.api != "chat" or answer_text(answer)[1] != "length":
+        return answer
+    has_own_limit = config.max_new_tokens != BatchConfig.max_new_tokens
+    if config.format == "openai":  # an endpoint gets these requests without the job's limit
+        limits = (request.body.get(key) for key in ("max_tokens", "max_completion_tokens"))
+        has_own_limit = has_own_limit or config.endpoint is not None or any(limits)
+    if has_own_limit:
+        return answer
+    return failure(
+        "cut_off",
+        f"the answer did not end within the default of {config.max_new_tokens} tokens; set another limit, "
+        "at which answers may be cut: --max-new-tokens 4096",
+    )
+
+
 def answer_text(answer: Answer) -> tuple[str, str]:
     """Return the text and the finish reason of an answer's first choice."""
     choice = (answer["response"].get("choices") or [{}])[0]

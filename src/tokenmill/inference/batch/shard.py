@@ -25,7 +25,7 @@ from tokenmill.inference.batch.rows import (
     BatchRow,
     answer_text,
     read_rows,
-    reject_empty,
+    reject_incomplete,
     result_line,
     with_answer,
 )
@@ -45,7 +45,7 @@ def write(config: BatchConfig, task: Task) -> None:
     with Answers(task) as answers:
         tally = _generate(config, task, answers)
         tally.check(task)
-        rows = ((row, _answer(row, answers)) for row in read_rows(config, task, Account()))
+        rows = ((row, _answer(row, answers, config)) for row in read_rows(config, task, Account()))
         if config.format == "openai":
             with task.output(f"results/{task.shard_name}.jsonl") as file:
                 file.writelines(result_line(row, answer, config) for row, answer in rows)
@@ -115,7 +115,7 @@ def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
     """Answer all rows that no earlier attempt has answered."""
     tally = _Tally()
     account = account_of(task, progress="none")
-    pending = _pending_requests(read_rows(config, task, account), answers, tally)
+    pending = _pending_requests(read_rows(config, task, account), answers, tally, config)
     num_answered = 0
     logged_at = time.monotonic()
     with open_backend(config, task) as backend, contextlib.closing(pending):
@@ -124,7 +124,7 @@ def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
         for request, answer in backend.answers(pending):
             answers.add(request.row, request.digest, answer)
             num_answered += 1
-            tally.add(request.name, reject_empty(answer))
+            tally.add(request.name, reject_incomplete(answer, request, config))
             # Progress counts answers, not the reader's position, because the reader is far ahead.
             if meter.is_due():
                 num_rows = num_rows or _count_rows(config, task)
@@ -140,7 +140,7 @@ def _generate(config: BatchConfig, task: Task, answers: Answers) -> _Tally:
 
 
 def _pending_requests(
-    rows: Iterator[BatchRow], answers: Answers, tally: _Tally
+    rows: Iterator[BatchRow], answers: Answers, tally: _Tally, config: BatchConfig
 ) -> Generator[BatchRequest, None, None]:
     """Yield the requests that have no saved answer, and count all rows in ``tally``."""
     for row in rows:
@@ -151,16 +151,16 @@ def _pending_requests(
             yield row.asked
         else:
             tally.num_known += 1
-            tally.add(row.asked.name, reject_empty(saved_answer))
+            tally.add(row.asked.name, reject_incomplete(saved_answer, row.asked, config))
 
 
-def _answer(row: BatchRow, answers: Answers) -> Answer:
-    """Return a row's stored answer, or its failure if it has no request or its answer is empty."""
+def _answer(row: BatchRow, answers: Answers, config: BatchConfig) -> Answer:
+    """Return a row's stored answer, or its failure if it has no request or its answer is incomplete."""
     if row.asked is None:
         return row.failure
     answer = answers.get(row.asked.row, row.asked.digest)
     assert answer is not None, "the input has changed while it was read"
-    return reject_empty(answer)
+    return reject_incomplete(answer, row.asked, config)
 
 
 def _write_documents(rows: Iterator[tuple[BatchRow, Answer]], config: BatchConfig, task: Task) -> None:

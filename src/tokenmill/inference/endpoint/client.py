@@ -194,7 +194,11 @@ class Endpoint:
             result = self.ask(name, self._with_prompt(body, prompt) | sampling_fields(sampling, name))
             if may_refuse and isinstance(result, EndpointFault):
                 return GeneratedText(
-                    text="", finish_reason=REFUSED, refusal=result.message, is_too_long=result.is_too_long
+                    text="",
+                    finish_reason=REFUSED,
+                    refusal=result.message,
+                    is_too_long=result.is_too_long,
+                    is_server_error=result.may_be_of_prompt,
                 )
             choice = self._only_choice(name, self._require_response(name, result))
             return _apply_stops(self._parse_choice(name, choice), stops)

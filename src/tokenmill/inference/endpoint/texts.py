@@ -65,3 +65,5 @@ class GeneratedText:
     """The tool calls exactly as the chat API sent them, so they may be malformed."""
     is_too_long: bool = False
     """Whether a refused prompt may be accepted with fewer new tokens."""
+    is_server_error: bool = False
+    """Whether the refusal is an error of the server that has persisted through all retries."""
