@@ -9,7 +9,7 @@ import contextlib
 import shlex
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Annotated
 
 import typer
@@ -166,6 +166,12 @@ class RunMode:
         # For the real run folder and the cluster, a smoke test is a dry run: it only checks them.
         if self.smoke_test:
             object.__setattr__(self, "dry_run", True)
+
+    @classmethod
+    def from_options(cls, options: object) -> "RunMode":
+        """Return the mode of a command whose own options include some of these, under the same names."""
+        names = [option.name for option in fields(cls) if hasattr(options, option.name)]
+        return cls(**{name: getattr(options, name) for name in names})
 
     def build_admission_options(self, placement: PlacementOptions) -> AdmissionOptions:
         """Return the options that the checks before a run depend on."""

@@ -5,6 +5,7 @@ API returns them as rows, and the commands that show wrong answers read them her
 overwritten only if it is empty or an unchanged table that tokenmill wrote.
 """
 
+import functools
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,12 +25,11 @@ from tokenmill.evaluation.tasks.own_files import list_pieces
 from tokenmill.native import optional
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.output_files import is_recorded_content, record_content
+from tokenmill.run_folder.output_files import ITEMS, prepare_replacing, refuse_other_data
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
-_OPTION = "--output-items"
 _PACKAGES = {"parquet": "pyarrow", "xlsx": "openpyxl"}
 
 
@@ -95,8 +95,8 @@ def check_items_file(run_dir: str, path: str, tasks: Sequence[str]) -> None:
     Only an empty file or an unchanged table of items may be overwritten, and not if it is one of the
     evaluation's ``tasks``.
     """
-    where = f"{_OPTION} {shlex.quote(path)}"
-    check_table_file(path, _OPTION)
+    where = f"{ITEMS.option} {shlex.quote(path)}"
+    check_table_file(path, ITEMS.option)
     if package := _PACKAGES.get(find_format(path)):
         optional(package, where)
     url = storage.absolute(path)
@@ -105,35 +105,15 @@ def check_items_file(run_dir: str, path: str, tasks: Sequence[str]) -> None:
         raise ConfigError(
             "the output file is also one of the evaluation's tasks", where=where, fix="choose a new file name"
         )
-    _refuse_other_data(run_dir, path)
-
-
-def _refuse_other_data(run_dir: str, path: str) -> None:
-    """Raise InputError if replacing a file could lose anything, such as a column that the user has added."""
-    url = storage.absolute(path)
-    holds_other_data = bool(storage.list_names(url))
-    if not holds_other_data and storage.exists(url):
-        with storage.open_input(url) as file:
-            is_empty = not file.read(1)
-        holds_other_data = not is_empty and not is_recorded_content(run_dir, url)
-    if holds_other_data:
-        raise InputError(
-            "the output file already exists, and holds data that would be lost",
-            where=f"{_OPTION} {shlex.quote(path)}",
-            expected="a new file, or an unchanged table of items from this run or a run in the same folder",
-            fix="choose a new file name, or move the existing file",
-        )
+    refuse_other_data(run_dir, path, ITEMS)
 
 
 def write_items_file(run_dir: str, path: str) -> None:
     """Write a run's items to ``path``, in the format that its extension names, and print any notes."""
     evaluated = read_items(run_dir)
-
-    def prepare_replacing(sha256: str) -> None:
-        record_content(run_dir, sha256)
-        _refuse_other_data(run_dir, path)  # the user may have edited the file during the evaluation
-
     rows = list(list_rows(evaluated.items, evaluated.models))
-    _, notes = write_rows(path, rows, before_renaming=prepare_replacing)
+    _, notes = write_rows(
+        path, rows, before_renaming=functools.partial(prepare_replacing, run_dir, path, ITEMS)
+    )
     for note in notes:
         print_warning(f"note: {path}: {note}")

@@ -96,16 +96,8 @@ def score_models(
     }
     loaded = load_evaluation(values, overrides, run_dir)
     # Run the recipe, then show the scores and write the files that were asked for.
-    mode = RunMode(
-        dry_run=options.dry_run,
-        detach=options.detach,
-        controller=options.controller,
-        keep_old_inputs=options.keep_old_inputs,
-        use_new_inputs=options.use_new_inputs,
-        details=options.details,
-    )
     run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
-    start_run(run, mode, placement, telling, output)
+    start_run(run, RunMode.from_options(options), placement, telling, output)
     evaluation = Evaluation(run_dir=run_dir)
     if not options.dry_run:
         evaluation = show_scores(run_dir, origins, _list_trained_row_warnings(models, section), output)
@@ -131,7 +123,7 @@ def _resolve_models(
         checkpoints = expand_all(place)
         if checkpoints == [place]:
             models[name] = resolve_model(place, is_dry_run=is_dry_run)
-            models[name].refuse_earlier_stage()
+            models[name].refuse_unintended_weights()
             print_origin(models[name].origin, output, label=f"weights of {name}")
             continue
         for checkpoint in checkpoints:
@@ -290,6 +282,8 @@ def _served_recipe(
     endpoint: dict[str, Any] = {"base_url": options.endpoint}
     if options.extra_body:
         endpoint["extra_body"] = parse_yaml(options.extra_body, "--extra-body").mapping
+    if section.get("temperature") == 0:  # the client drops only the default if the server rejects it
+        endpoint["extra_body"] = {"temperature": 0, **endpoint.get("extra_body", {})}
     mapping: dict[str, Any] = {"name": "evaluate", "inputs": {}, "jobs": {}}
     if options.api_key_file:
         endpoint["key_variable"] = _KEY_VARIABLE

@@ -5,6 +5,7 @@ The commands call ``check_output_file`` before the run starts, so that a mistake
 """
 
 import contextlib
+import functools
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,7 +34,12 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
-from tokenmill.run_folder.output_files import is_own_documents, record_documents, record_output_file
+from tokenmill.run_folder.output_files import (
+    DOCUMENTS,
+    prepare_replacing,
+    record_output_file,
+    refuse_other_data,
+)
 from tokenmill.run_folder.quota.intermediates import releases
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.paths import is_description
@@ -57,7 +63,7 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
     where = f"--output {shlex.quote(path)}"
     _check_documents(recipe, run_dir, path, where)
     check_table_file(path, "--output")
-    _refuse_other_data(run_dir, path)
+    refuse_other_data(run_dir, path, DOCUMENTS)
     if storage.exists(path) and _is_input(recipe, path):
         raise ConfigError(
             "the file already exists, and the run would read it as an input",
@@ -73,17 +79,6 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
             "a detached run cannot write the output file, since the command does not wait for the run",
             where=where,
             fix=fix,
-        )
-
-
-def _refuse_other_data(run_dir: str, path: str) -> None:
-    """Raise ConfigError if ``path`` exists, unless it is the run's own unchanged output."""
-    if storage.exists(path) and not is_own_documents(run_dir, storage.absolute(path)):
-        raise ConfigError(
-            "the file already exists",
-            where=f"--output {shlex.quote(path)}",
-            expected="a new file, or one that this run has written and that is unchanged",
-            fix="delete it, or choose another name",
         )
 
 
@@ -150,18 +145,14 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
 
     Returns the number of documents, and notes for the user.
     """
-
-    def prepare_replacing(sha256: str) -> None:
-        _refuse_other_data(run_dir, path)  # the user may have made or edited the file during the run
-        record_documents(run_dir, sha256)
-
+    before_renaming = functools.partial(prepare_replacing, run_dir, path, DOCUMENTS)
     record_output_file(run_dir, path)
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
     has_own_columns = keeps_columns or file_format in SHEET_FORMATS
     if has_own_columns and next(read_pieces(pieces, ReaderConfig(duplicate_ids="ignore")), None) is None:
         empty_table = EmptyTable(_read_input_columns(run_dir))
-        return write_table(path, lambda: [empty_table], before_renaming=prepare_replacing)
+        return write_table(path, lambda: [empty_table], before_renaming=before_renaming)
 
     def list_shards() -> Iterator[TableShard]:
         for part in _cut_pieces(pieces):
@@ -172,7 +163,7 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
 
     num_bytes = sum(piece.num_bytes for piece in pieces)
     num_workers = min(count_cores(), _MAX_WORKERS) if num_bytes >= _MIN_PARALLEL_BYTES else 1
-    return write_table(path, list_shards, num_workers=num_workers, before_renaming=prepare_replacing)
+    return write_table(path, list_shards, num_workers=num_workers, before_renaming=before_renaming)
 
 
 def _read_input_columns(run_dir: str) -> list[str]:

@@ -96,18 +96,11 @@ def datatrove(
             fix="--executor allocation",
         )
     argv = [script, *(words or ())]
-    run_mode = RunMode(
-        dry_run=options.dry_run,
-        detach=options.detach,
-        controller=options.controller,
-        details=options.details,
-        keep_old_inputs=options.keep_old_inputs,
-    )
     script_state = DatatroveScript(
         ScriptOptions(
             run_dir=options.run_dir or name_run_dir(argv),
             placement=placement,
-            manner=run_mode,
+            manner=RunMode.from_options(options),
             telling=telling,
             output=output,
             limits=ResourceOptions(time=options.time, mem=options.mem).limits(),

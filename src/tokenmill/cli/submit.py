@@ -149,13 +149,7 @@ def submit(
     if not (options.dry_run or smoke.smoke_test):
         serve_torchrun_rank(placement, run_dir)
 
-    mode = RunMode(
-        dry_run=options.dry_run,
-        detach=options.detach,
-        controller=options.controller,
-        keep_old_inputs=options.keep_old_inputs,
-        use_new_inputs=options.use_new_inputs,
-    )
+    mode = RunMode.from_options(options)
     overrides = [*_limit_restarts(options.max_restarts), *(options.overrides or ())]
     typed_config = _build_config(words, options)
     # An empty --on-restart removes the arguments that the run has saved.

@@ -67,15 +67,19 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
 def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules) -> None:
     """Raise InputChangedError if ``resume`` would finish an interrupted job with edited code.
 
-    After a failure, an edit is taken for its fix, and the purpose of ``resume`` is to keep the other work.
+    After a failure of that job or its partner, an edit is taken for its fix.
     """
     folders = folders_of(run_url)
     unfinished = {name: folder for name, folder in folders.items() if not has_manifest(folder.url)}
     if all(map(is_fresh, unfinished.values())):
         return
     _, changes = follow_code(recipe, run_url, modules)
-    mixed_jobs = [name for name in changes if name in unfinished]
-    if mixed_jobs and not any(folder.final_failures() for folder in unfinished.values()):
+    failed = {name for name, folder in unfinished.items() if folder.final_failures()}
+    for job in recipe.jobs:
+        if job.partner and failed & {job.name, job.partner}:
+            failed |= {job.name, job.partner}
+    mixed_jobs = [name for name in changes if name in unfinished and name not in failed]
+    if mixed_jobs:
         raise InputChangedError(
             "the code of an unfinished job has changed, so its result would mix two versions",
             where=f"job {mixed_jobs[0]}: {describe_changes(changes[mixed_jobs[0]])}",

@@ -13,8 +13,11 @@ to check that it may overwrite an existing output.
 
 import hashlib
 import os
+import shlex
+from dataclasses import dataclass
 
 from tokenmill import storage
+from tokenmill.errors import InputError
 from tokenmill.run_folder.lineage import list_nearby_runs
 
 __all__: list[str] = []
@@ -39,26 +42,57 @@ def list_output_files(run_url: str) -> list[str]:
     return sorted(os.fsdecode(storage.read_bytes(storage.join(folder, name))) for name in names)
 
 
-def record_content(run_url: str, sha256: str) -> None:
-    """Record the content hash of a file that a command has made from the results of a run."""
-    storage.write_atomic(storage.join(storage.absolute(run_url), _FOLDER, f"{sha256}.content"), b"")
+@dataclass(frozen=True, kw_only=True)
+class OutputKind:
+    """A kind of table that a command writes, and may later replace while it is unchanged."""
+
+    option: str
+    """The option that names the file."""
+    suffix: str
+    """The ending of the records of its content hashes."""
+    is_shared: bool
+    """Whether the other runs in the same folder may replace the table too."""
 
 
-def is_recorded_content(run_url: str, url: str) -> bool:
-    """Return whether a file's content hash is recorded in a run, or in a run in the same folder."""
-    name = f"{storage.sha256_of(url)}.content"
-    runs = list_nearby_runs([storage.absolute(run_url)])
-    return any(storage.exists(storage.join(run, _FOLDER, name)) for run in runs)
+DOCUMENTS = OutputKind(option="--output", suffix="documents", is_shared=False)
+ITEMS = OutputKind(option="--output-items", suffix="content", is_shared=True)
 
 
-def record_documents(run_url: str, sha256: str) -> None:
-    """Record the content hash of a table of the run's documents, which only this run may replace."""
-    storage.write_atomic(storage.join(storage.absolute(run_url), _FOLDER, f"{sha256}.documents"), b"")
+def refuse_other_data(run_dir: str, path: str, kind: OutputKind) -> None:
+    """Raise InputError if replacing a file could lose anything, such as a column that the user has added."""
+    if _is_replaceable(storage.absolute(run_dir), storage.absolute(path), kind):
+        return
+    writer = "this run or a run in the same folder" if kind.is_shared else "this run"
+    raise InputError(
+        "the output file already exists, and holds data that would be lost",
+        where=f"{kind.option} {shlex.quote(path)}",
+        expected=f"a new file, or an unchanged one that {writer} has written",
+        fix="choose a new file name, or move the existing file",
+    )
 
 
-def is_own_documents(run_url: str, url: str) -> bool:
-    """Return whether the run has written a table of documents to ``url``, and that file is unchanged."""
-    run_url = storage.absolute(run_url)
-    if url not in list_output_files(run_url):
+def prepare_replacing(run_dir: str, path: str, kind: OutputKind, sha256: str) -> None:
+    """Record the hash of a new table that is about to replace ``path``, and check that file once more.
+
+    The user may have made or edited the file during the run.
+    """
+    storage.write_atomic(_locate_hash(storage.absolute(run_dir), sha256, kind), b"")
+    refuse_other_data(run_dir, path, kind)
+
+
+def _is_replaceable(run_url: str, url: str, kind: OutputKind) -> bool:
+    """Return whether a file is missing, empty, or an unchanged table that the run may replace."""
+    if storage.list_names(url):
         return False
-    return storage.exists(storage.join(run_url, _FOLDER, f"{storage.sha256_of(url)}.documents"))
+    if not storage.exists(url):
+        return True
+    with storage.open_input(url) as file:
+        if not file.read(1):
+            return True
+    sha256 = storage.sha256_of(url)
+    runs = list_nearby_runs([run_url]) if kind.is_shared else [run_url]
+    return any(storage.exists(_locate_hash(run, sha256, kind)) for run in runs)
+
+
+def _locate_hash(run_url: str, sha256: str, kind: OutputKind) -> str:
+    return storage.join(run_url, _FOLDER, f"{sha256}.{kind.suffix}")

@@ -17,6 +17,7 @@ from tokenmill import storage
 from tokenmill.api.objects.store import DIGEST_DIGITS, ObjectStore
 from tokenmill.api.options import print_warning
 from tokenmill.base.environment import variables
+from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules
 from tokenmill.executors.frozen.pickles import Digester, UsedCode, dump_pickle, hash_bytes, pickling_errors
 from tokenmill.run_folder.secrets import secret_values
@@ -117,9 +118,18 @@ def warn_of_secrets(pickles: list[bytes], run_url: str, holder: str) -> None:
     """Warn if ``pickles`` contain the value of a secret environment variable, which the run would store.
 
     ``holder`` says in the warning what was pickled.
+
+    Raises:
+        ConfigError: the run is in an object store, where no file mode protects the secret.
     """
     for name, value in variables().items():
         if any(os.fsencode(secret) in data for secret in secret_values({name: value}) for data in pickles):
+            if not storage.is_local(run_url):
+                raise ConfigError(
+                    f"{holder} holds the value of {name}, which all readers of the object store would get",
+                    where=run_url,
+                    fix="read the secret from os.environ inside the function",
+                )
             print_warning(
                 f"warning: {holder} holds the value of {name}, which is stored in "
                 f"{storage.join(run_url, PICKLES)}. Read a secret from os.environ inside the function"

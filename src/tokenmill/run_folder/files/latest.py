@@ -19,6 +19,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
+from tokenmill.errors import StorageError
 from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder_of
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import (
@@ -54,6 +55,9 @@ def refresh_latest(run_url: str, skipped: Collection[str] = ()) -> set[str]:
     """Update ``latest`` to link exactly the run's complete jobs, and return the names of those jobs.
 
     The jobs in ``skipped`` are left as they are, and are not returned.
+
+    Raises:
+        StorageError: the links to a job's earlier result cannot be removed.
     """
     if not storage.is_local(run_url):
         return set()
@@ -70,6 +74,14 @@ def refresh_latest(run_url: str, skipped: Collection[str] = ()) -> set[str]:
         folder_name = job_urls[name].rpartition("/")[2]
         if _linked_folder(os.path.join(latest, name)) != folder_name:
             show_latest(job_urls[name])
+    for name in job_urls.keys() - set(skipped):
+        folder = os.path.join(latest, name)
+        if _linked_folder(folder) not in ("", job_urls[name].rpartition("/")[2]):
+            raise StorageError(
+                f"latest/{name} links to an earlier result, and cannot be updated",
+                where=folder,
+                fix="make this folder writable or delete it, and repeat the command",
+            )
     return complete
 
 
