@@ -17,7 +17,9 @@ def refuse_targets_in_sources(recipe: Recipe) -> None:
     if not any(job.entry == _DESIGN_ENTRY for job in recipe.jobs):
         return
     targets = _list_urls(recipe, "targets")
-    if targets and (shared := targets & _list_urls(recipe, "sources")):
+    if not targets:
+        return
+    if shared := targets & _list_urls(recipe, "sources"):
         raise InputError(
             "a target file is also in a source, so the models would be judged on their training data",
             where="inputs.targets",
