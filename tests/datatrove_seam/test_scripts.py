@@ -198,6 +198,41 @@ def test_datatrove_completions_are_refused_after_a_paths_file_or_one_of_its_file
     assert "have changed since ranks" in start(body, "--dry-run", code=1)
 
 
+def test_datatrove_completions_are_refused_after_the_input_of_a_later_executor_has_changed():
+    body = "first = Local(steps(), logging_dir='a')\n"
+    body += "Local([JsonlReader('out'), JsonlReader('more')], logging_dir='b', depends=first).run()"
+    shutil.copytree("in", "more")
+    start(body, *HERE)
+    start(body, "--dry-run")
+    Path("more/1.jsonl").unlink()
+    assert "have changed since ranks" in start(body, "--dry-run", code=1)
+
+
+def test_remote_files_of_a_datatrove_reader_are_compared(tmp_path):
+    from datatrove.executor import LocalPipelineExecutor
+    from datatrove.pipeline.readers import JsonlReader
+
+    from tokenmill.datatrove.read_files import list_read_files
+
+    reader = JsonlReader(f"memory://{tmp_path}", glob_pattern=".jsonl")
+    executor = LocalPipelineExecutor([reader], logging_dir="logs")
+
+    def list_files_after_adding(name):
+        reader.data_folder.pipe_file(name, b"{}")
+        [files] = list_read_files(executor).values()
+        return files
+
+    recorded = list_files_after_adding("a.jsonl").take_fingerprint()
+    assert list_files_after_adding("notes.txt").compare(recorded) == "same"
+    assert list_files_after_adding("b.jsonl").compare(recorded) == "changed"
+
+    reader.paths_file = f"memory://{tmp_path}/notes.txt"
+    reader.data_folder.pipe_file("notes.txt", b"a.jsonl\n")
+    recorded = list_files_after_adding("b.jsonl").take_fingerprint()
+    assert list_files_after_adding("c.jsonl").compare(recorded) == "same"
+    assert list_files_after_adding("a.jsonl").compare(recorded) == "unknown"
+
+
 def test_resume_from_another_folder_finds_the_datatrove_scripts_modules_and_files():
     Path("beside_script.py").write_text("def step(data, rank, world_size):\n    yield from data\n")
     Path("fail1").touch()

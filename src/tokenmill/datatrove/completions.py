@@ -12,13 +12,19 @@ from typing import Any
 
 from tokenmill.api.options import print_warning
 from tokenmill.datatrove.ranks import list_ranks
+from tokenmill.datatrove.read_files import ReadFiles
 from tokenmill.errors import ConfigError, InputChangedError
-from tokenmill.storage.fingerprints import FilesFingerprint, LocalFiles
+from tokenmill.storage.fingerprints import FilesFingerprint
 
 __all__: list[str] = []
 
 _FILE = "tokenmill.json"
 _FORMAT = 1
+_CHANGES = {
+    "changed": "have changed",
+    "unknown": "were written again or touched",
+    "unlisted": "could not be listed on this machine, and may have changed",
+}
 
 
 class RankCompletions:
@@ -34,7 +40,7 @@ class RankCompletions:
         ConfigError: the completions were made with a different number of tasks.
     """
 
-    def __init__(self, executor: Any, digest: str, inputs: Mapping[str, LocalFiles]) -> None:
+    def __init__(self, executor: Any, digest: str, inputs: Mapping[str, ReadFiles]) -> None:
         self._folder = executor.logging_dir
         self._path = self._folder.resolve_paths("completions")
         self._digest = digest
@@ -102,8 +108,7 @@ class RankCompletions:
         for reader, recorded in self._recorded_inputs.items():
             state = self._inputs[reader].compare(recorded) if reader in self._inputs else "same"
             if state != "same":
-                change = "have changed" if state == "changed" else "were written again or touched"
-                return f"the files in {reader} {change} since ranks of {name} were completed"
+                return f"the files in {reader} {_CHANGES[state]} since ranks of {name} were completed"
         return ""
 
     def record(self) -> None:

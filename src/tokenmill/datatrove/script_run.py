@@ -32,7 +32,7 @@ from tokenmill.config.values import Place
 from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
-from tokenmill.datatrove.read_files import list_read_files
+from tokenmill.datatrove.read_files import ReadFiles, list_read_files
 from tokenmill.datatrove.script_state import check_script_state
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.polling import DriverScope
@@ -50,7 +50,6 @@ from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import folders_of, list_job_folders
-from tokenmill.storage.fingerprints import LocalFiles
 from tokenmill.storage.names import PICKLES
 from tokenmill.storage.sharing import make_private_file
 
@@ -80,8 +79,8 @@ class ScriptStage:
     executor: Any
     digest: str
     """A digest of the executor's pipeline, and of the pipelines that it names with ``depends``."""
-    inputs: Mapping[str, LocalFiles]
-    """The files that the first of these pipelines reads. The later ones read what is still to be written."""
+    inputs: Mapping[str, ReadFiles]
+    """The files that these pipelines read, except those that one of them writes."""
     completions: RankCompletions
     jobs: dict[str, Any] = field(default_factory=dict)
     """The stage's jobs as recipe values. Empty if all ranks were completed before this run."""
@@ -130,10 +129,7 @@ class ScriptRun:
         _pickle_logger_by_name()
         parent_digest = parent.digest if parent and executor.depends else ""
         digest = pickle_value((executor.pipeline, parent_digest), where).digest
-        if executor.depends or parent or outside_job:
-            inputs = parent.inputs if parent and executor.depends else {}
-        else:
-            inputs = list_read_files(executor)
+        inputs = self._list_inputs(executor, parent, outside_job)
 
         # Read the commit records before the completions, because a running rank writes its completion before
         # its commit record.
@@ -154,6 +150,20 @@ class ScriptRun:
             print_warning("\n  ".join(lines))
         self.stages.append(stage)
         return stage
+
+    def _list_inputs(
+        self, executor: Any, parent: ScriptStage | None, outside_job: str
+    ) -> dict[str, ReadFiles]:
+        """Return the files that an executor and its ``depends`` read, and that none of them writes."""
+        if outside_job and not executor.depends:  # that job may write any of the files
+            return {}
+        earlier = [stage.executor for stage in self.stages] if parent else []
+        upstream = executor.depends
+        while upstream:
+            earlier.append(upstream)
+            upstream = upstream.depends
+        inherited = parent.inputs if parent and executor.depends else {}
+        return {**list_read_files(executor, earlier), **inherited}
 
     def _list_awaited_jobs(self, executor: Any, parent: ScriptStage | None) -> list[str]:
         """Return the names of the jobs that an executor's ranks must wait for.
