@@ -9,6 +9,7 @@ import decimal
 import json
 import random
 import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -415,7 +416,7 @@ def test_export_of_a_data_run_offers_the_command_that_writes_its_documents():
     assert [row["text"] for row in load("FILE.jsonl")] == [row["text"] for row in rows]
 
 
-def test_resume_suggests_the_interrupted_runs_output_flags_and_writes_only_with_them(monkeypatch):
+def test_resume_writes_the_output_file_of_the_interrupted_run_unless_it_is_a_copy(monkeypatch):
     def interrupt(*args):
         raise KeyboardInterrupt
 
@@ -435,10 +436,11 @@ def test_resume_suggests_the_interrupted_runs_output_flags_and_writes_only_with_
     invoke("resume a --dry-run")
     assert "to finish this run" in invoke("export a out.jsonl", code=1)
 
-    # A plain `resume` finishes the run and suggests the flags. The file is written once they are passed.
-    assert f"tokenmill resume a {flags}" in invoke("resume a")
+    # A plain `resume` of a copy only suggests the flags. That of the run itself writes the file.
+    shutil.copytree("a", "copy")
+    assert f"tokenmill resume copy {flags}" in invoke("resume copy")
     assert not file.exists()
-    invoke(f"resume a {flags}")
+    invoke("resume a")
     assert load("out.jsonl") == rows
 
     # The run replaces its own unchanged file, but not one that it would read.
@@ -448,8 +450,7 @@ def test_resume_suggests_the_interrupted_runs_output_flags_and_writes_only_with_
 
     # An edited output file is not overwritten.
     file.write_text("edited")
-    assert f"tokenmill resume a {flags}" in invoke("resume a")
-    assert "already exists" in invoke(f"resume a {flags}", code=1)
+    assert "already exists" in invoke("resume a", code=1)
     assert file.read_text() == "edited"
 
     # `resume` can write another format. The run lists both files, and its jobs keep their identities.

@@ -173,6 +173,10 @@ def resume(
         run = replace(run, recipe=_without_earlier_stops(run.recipe, run.overrides), resumption=resumption)
         line = current_line()
         is_detached = detach or controller != "process"
+        earlier = read_output_request(run_dir)
+        if earlier and earlier.belongs_to(run_dir) and not (line.output_file or is_detached):
+            line.output_file = earlier.path
+            line.keeps_columns = line.keeps_columns or earlier.keeps_columns
         line.check_output(run.recipe, run_dir, is_detached=is_detached)
         run = replace(run, output_request=line.build_output_request())
         if dry_run:
@@ -195,18 +199,15 @@ def _load_run(run_dir: str, overrides: list[Override], *, release: bool, update_
 
 
 def _write_output(run: RecipeRun, output: Output) -> None:
-    """Write the documents to the ``--output`` file, if this command has that option.
-
-    Otherwise, warn if an earlier command had ``--output``, because that file is not written.
-    """
+    """Write the documents to the ``--output`` file of this command, or of an earlier one in this folder."""
     if request := run.output_request:
         write_documents(run.run_dir, request.path, output, keeps_columns=request.keeps_columns)
         return
-    # The earlier file is not written unless asked for, since the run may be a copy.
+    # A detached command cannot wait for the documents, and a copy must not replace the original's file.
     if earlier := read_output_request(run.run_dir):
         command = shlex.join(["tokenmill", "resume", run.run_dir, *earlier.words()])
         print_warning(
-            f"warning: without --output, `resume` does not write {earlier.path}. "
+            f"warning: {earlier.path} is not written, since the run is detached or may be a copy. "
             f"To write it, run this command: {command}"
         )
 

@@ -1,10 +1,11 @@
-"""Store the last ``--output FILE`` given to a run, so that ``resume`` can remind the user of the file.
+"""Store the last ``--output FILE`` given to a run, so that ``resume`` writes the file too.
 
 The request is not stored in ``command.json``, since it affects no job and earlier releases reject unknown
 keys there.
 """
 
-from dataclasses import asdict, dataclass
+import os
+from dataclasses import asdict, dataclass, replace
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
@@ -21,6 +22,12 @@ class OutputRequest:
     path: str
     keeps_columns: bool
     """Whether ``--keep-columns`` was given."""
+    run_url: str = ""
+    """The run folder that has saved the request, which a copy of the run does not share. Empty up to 0.8."""
+
+    def belongs_to(self, run_dir: str) -> bool:
+        """Return whether the request was saved in this very folder, and not copied with it."""
+        return self.run_url == _locate(run_dir)
 
     def words(self) -> list[str]:
         """Return the command-line arguments that make this request."""
@@ -30,8 +37,14 @@ class OutputRequest:
         return words
 
 
+def _locate(run_dir: str) -> str:
+    url = storage.absolute(run_dir)
+    return os.path.realpath(url) if storage.is_local(url) else url
+
+
 def save_output_request(run_dir: str, request: OutputRequest) -> None:
     """Save an output request in the run folder, replacing any earlier request."""
+    request = replace(request, run_url=_locate(run_dir))
     storage.write_atomic(storage.join(run_dir, _FILE), storage.dump_json(asdict(request)))
 
 
