@@ -26,7 +26,7 @@ from tokenmill.api.saved_command import describe_command
 from tokenmill.api.tuning.threads import choose_threads
 from tokenmill.backends.slurm.scripts.request import part_flags
 from tokenmill.cli import app
-from tokenmill.cli.resources import ResourceOptions
+from tokenmill.cli.resources import ResourceOptions, with_resources
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.idle_gpus import check_gpus_per_task
 from tokenmill.executors.sites.command_line import with_options
@@ -312,3 +312,10 @@ def test_options_assume_the_hardware_of_their_gpu_type(tmp_path):
     recipe = make_recipe(make_job(tmp_path, "a", resources={"gpus": 1}))
     assert PlacementOptions(gpu_type="h100").assume_hardware(recipe).hardware
     assert PlacementOptions().assume_hardware(recipe) is recipe
+
+
+def test_set_option_that_contradicts_a_resource_flag_is_refused():
+    limits = {"time_seconds": 60}
+    with_resources("benchmarks", limits, ["jobs.report.resources.time_seconds=90"])
+    with pytest.raises(ConfigError, match="same resource"):
+        with_resources("benchmarks", limits, ["benchmarks.resources.time_seconds=90"])

@@ -10,7 +10,6 @@ from typing import Annotated
 
 import typer
 
-from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placed_site, uses_sbatch
 from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.config.yaml_values import Override, parse_overrides
@@ -86,11 +85,13 @@ def with_resources(section: str, values: Mapping[str, int], overrides: Sequence[
     """Return overrides that set the resources of a recipe section, followed by the ``--set`` overrides."""
     set_overrides = parse_overrides(overrides)
     for override in set_overrides:
-        key = override.key
-        name = override.path[-1]
-        # `benchmarks.tasks` lists evaluation tasks, and is unrelated to the resource `tasks`.
-        if name in values and key != "benchmarks.tasks":
-            print_warning(f"warning: --set {key} takes precedence over {_FLAG_BY_FIELD[name]}")
+        name = str(override.path[-1])
+        # A short key leaves out parts. `benchmarks.tasks` lists evaluation tasks, and is no resource.
+        is_same_key = set(override.path) <= {*section.split("."), "resources", name}
+        differs = name in values and override.value_text != str(values[name])
+        if differs and is_same_key and override.key != "benchmarks.tasks":
+            got = f"{_FLAG_BY_FIELD[name]} and --set {override.key}"
+            raise ConfigError("two options set the same resource", got=got, fix="omit one of them")
     return [
         *(Override.from_value(f"{section}.resources.{name}", value) for name, value in values.items()),
         *set_overrides,

@@ -62,3 +62,13 @@ def test_call_block_rejects_results_that_are_neither_boolean_nor_a_reason(answer
 def test_call_block_rejects_an_invalid_function_name_at_config_time(name: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         build(CallConfig, {"function": name}, "recipe.yaml")
+
+
+def keep_long(document):  # noqa: RET503
+    if len(document.text) > 3:
+        return True
+
+
+def test_function_that_returns_only_true_or_none_is_refused():
+    with pytest.raises(ConfigError, match="only True or None"):
+        CallConfig(function=f"{__name__}.keep_long")

@@ -8,6 +8,9 @@ The function is imported when the recipe is read, so that a wrong name stops the
 worker.
 """
 
+import ast
+import inspect
+import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, cast
@@ -16,6 +19,7 @@ from tokenmill.config.custom import import_custom
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, read_rewrite_unit
+from tokenmill.errors import ConfigError
 
 __all__ = ["Call", "CallConfig"]
 
@@ -57,8 +61,30 @@ class Call(Filter):
 def find_function(name: str) -> Judge:
     """Import a filter function by its dotted name.
 
-    Raises ConfigError if the function is missing or does not take exactly one argument.
+    Raises ConfigError if the function is missing, does not take exactly one argument, or can drop nothing.
     """
     function = import_custom(name, "function", "lambda.function")
     check_takes_one(function, f"lambda.function: {name}", "judge(document) -> bool | str | None")
+    if _drops_with_none(function):
+        raise ConfigError(
+            "the function returns only True or None, and both keep a document",
+            where=f"lambda.function: {name}",
+            fix="end it with `return False` to drop the other documents, or with `return True` to keep them",
+        )
     return cast("Judge", function)
+
+
+def _drops_with_none(function: Callable[..., Any]) -> bool:
+    """Return whether a function has the form ``if good: return True``, which drops the rest in datatrove."""
+    try:
+        definition = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    except (OSError, TypeError, SyntaxError):  # it has no source of its own
+        return False
+    if not isinstance(definition, ast.FunctionDef) or definition.decorator_list:
+        return False
+    returns = [node for node in ast.walk(definition) if isinstance(node, ast.Return)]
+    values = {ast.unparse(node.value) if node.value else "None" for node in returns}
+    last = definition.body[-1]
+    if isinstance(last, ast.If | ast.For) and not last.orelse:
+        values.add("None")
+    return values == {"True", "None"}
