@@ -150,6 +150,8 @@ def test_smoke_test_restarts_an_endless_script_and_shows_that_it_continued(tmp_p
     assert "CONTINUED" in output
     assert "The smoke test passed." in output
     assert not list(tmp_path.glob("tokenmill-smoke-test-*"))
+    assert not Path("state.ckpt").exists()
+    Path("state.ckpt").write_text("5")
     assert "would overwrite the script's checkpoint" in smoke_test(
         *RESUMING, *TRAIN, "--resume", "state.ckpt", code=1
     )
@@ -418,7 +420,8 @@ def test_smoke_test_of_a_map_restarts_an_endless_item():
     steps = "n=$(cat {} || echo 0); for _ in 1 2 3; do echo step $((++n)) >&2; done; echo $n >{}"
     output = smoke_test(f"{steps}; {ANNOUNCE_AND_SLEEP}", "count", command="map")
     assert "it CONTINUED" in output
-    assert "did not finish, so its files may be HALF-WRITTEN" in output
+    assert "did not finish" in output
+    assert not Path("count").exists()
 
 
 def invoke(*words, code=0):
@@ -463,22 +466,21 @@ def test_smoke_test_refuses_a_script_that_has_a_real_run(code):
 
 
 @pytest.mark.not_quick
-def test_smoke_test_advises_to_delete_only_the_files_that_it_has_created():
+def test_smoke_test_puts_earlier_weights_back_and_moves_its_own_checkpoints_aside():
     Path("out").mkdir()
     Path("out/old.pt").touch()
     os.utime("out/old.pt", (0, 0))
     Path("out/rotated.pt").touch()
     Path("train.py").write_text(
-        "import os\nos.remove('out/rotated.pt')\n"
-        "for name in ('old', 'new'):\n    open(f'out/{name}.pt', 'w').write('test')"
+        "import os\nos.remove('out/rotated.pt')\nos.mkdir('out/step-5')\n"
+        "for name in ('old', 'new', 'step-5/model'):\n    open(f'out/{name}.pt', 'w').write('test')"
     )
     assert "would overwrite the weights" in smoke_test(*TRAIN, "--output=out", code=1)
     output = smoke_test("--", "nice", "python", "train.py", "--model=out")
     assert "not checked before the start: train.py" in output
-    assert "the command names existing weights: out/old.pt, out/rotated.pt." in output
-    assert "were DELETED or renamed: out/rotated.pt. Check" in output
-    assert "new since the test began: out/new.pt. Delete" in output
-    assert "OVERWRITTEN or appended to: out/old.pt. Check" in output
+    assert {path.name: path.read_text() for path in Path("out").iterdir()} == {"old.pt": "", "rotated.pt": ""}
+    [aside] = Path().glob(".smoke-test-*")
+    assert sorted(os.listdir(aside / "out")) == ["new.pt", "old.pt", "step-5"]
 
 
 def test_only_weights_and_matches_of_the_checkpoint_option_count_as_checkpoints():

@@ -4,6 +4,7 @@ Each test first makes all checks of a dry run on the real command. ``smoke.comma
 a scratch folder, and the real run folder stays as it is.
 """
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -25,6 +26,7 @@ from tokenmill.mapping.command_check import CommandCheck
 from tokenmill.smoke.commands import items, nodes
 from tokenmill.smoke.commands.failures import find_failure
 from tokenmill.smoke.commands.progress import list_lines, quote_lines
+from tokenmill.smoke.commands.protection import SetAside
 from tokenmill.smoke.commands.script import ScriptTest
 from tokenmill.smoke.report import SmokeReport, begin_report
 from tokenmill.smoke.scratch import scratch_folder
@@ -121,6 +123,11 @@ class CommandTest:
         # Run them, and report the outcome of each.
         withheld = _list_withheld_variables(site) if executor.queues else set()
         seconds = self.seconds or items.MAX_ITEM_SECONDS
+        absent_paths = [
+            [path for path in command.list_item_paths(item).own if not os.path.lexists(path)]
+            for item in chosen_items
+        ]
+        aside = SetAside(os.getcwd())
         folder = items.run_items(recipe, run_url, site, seconds, self._announce, withheld)
         for index, outcome in enumerate(read_outcomes(test_run)):
             text = command.template.show(chosen_items[index])
@@ -131,11 +138,15 @@ class CommandTest:
                 failure = find_failure(outcome.what, outcome.traceback)
                 failure.add_to_report(report, site, has_gpus=resources.gpus > 0)
             else:
-                report.add_incomplete(
-                    f"`{text}` did not finish, so its files may be HALF-WRITTEN. Delete them if the command "
-                    "skips files that exist. --smoke-seconds N gives it more time"
-                )
+                report.add_incomplete(f"`{text}` did not finish. --smoke-seconds N gives it more time")
+                # The real map might take a half-written file for a whole one.
+                for path in filter(os.path.isfile, absent_paths[index]):
+                    aside.move(path)
 
+        if aside.paths:
+            report.changes.append(
+                f"files of unfinished items were moved to {aside.folder}: {', '.join(aside.paths)}"
+            )
         report.changes.append(f"{len(chosen_items)} of {len(map_run.items):,} items, on this machine")
         if withheld and not report.has_passed:
             report.warnings.append(_WITHHELD_ADVICE)

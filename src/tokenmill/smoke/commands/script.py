@@ -8,6 +8,7 @@ import functools
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -21,6 +22,7 @@ from tokenmill.smoke.capacity import fits_here
 from tokenmill.smoke.commands import nodes
 from tokenmill.smoke.commands.failures import CommandFailure
 from tokenmill.smoke.commands.progress import compare_outputs, list_lines, quote_lines, quote_restart
+from tokenmill.smoke.commands.protection import SetAside, WeightsBackup
 from tokenmill.smoke.commands.size import ScriptSize, choose_small_size, find_full_size, resize_job
 from tokenmill.smoke.commands.start import HANG_SECONDS, ScriptStart, estimate_slowdown, run_start
 from tokenmill.smoke.commands.written_files import FileSearch, FileTimes
@@ -33,6 +35,8 @@ _USUAL_START_SECONDS = 60.0
 _MAX_START_SECONDS = 300.0
 _IMPORT_SECONDS = 20.0
 """Time that a rank gets for importing its framework, if it has a core to itself."""
+_MAX_CLOCK_SKEW_NS = 2_000_000_000
+"""Maximum lag of a new file's time behind this machine's clock."""
 _MAX_NAMED_FILES = 5
 _NUM_LAST_LINES = 4
 _LONGER = "--smoke-seconds N lets each start run for N seconds"
@@ -72,9 +76,9 @@ class ScriptTest:
         files_before = self._search.read_times()
         size = choose_small_size(self._job, self._full_size)
         if not fits_here(size.num_ranks):
-            self._report.add_incomplete(
-                f"nothing ran, since the shell script fixes {size}, which is too much for this machine. "
-                "Leave these counts out, since tokenmill gives them to the launcher"
+            self._report.problems.append(
+                f"nothing ran, since the shell script fixes {size}, which is too much for this machine\n"
+                "leave these counts out, since tokenmill gives them to the launcher"
             )
             return
         if weights := self._search.select_output_weights(files_before):
@@ -84,11 +88,22 @@ class ScriptTest:
                 fix="point the script at another output folder for the test",
             )
         # Other weights are no reason to refuse, since they are usually the script's input.
-        if weights := self._search.select_named_weights(files_before):
-            self._announce(
-                f"WARNING: the command names existing weights: {_name_files(weights)}. "
-                "If the script saves there, press Ctrl-C now, and give it another output folder"
-            )
+        named = self._search.select_named_weights(files_before)
+        weights = dict.fromkeys([*named, *self._search.select_checkpoints(sorted(files_before))])
+        backup = WeightsBackup(self._config.working_dir, weights, folder)
+        if uncopied := [path for path in named if path in backup.uncopied]:
+            self._announce(f"these weights get no backup, since they are too large: {_name_files(uncopied)}")
+        folders_before = self._search.list_folders()
+        start_ns = time.time_ns() - _MAX_CLOCK_SKEW_NS
+        try:
+            self._test_sizes(size, folder)
+        finally:
+            new_checkpoints = self._search.list_new_checkpoints(files_before, folders_before, start_ns)
+            self._restore_checkpoints(new_checkpoints, backup)
+        self._report_files(files_before)
+
+    def _test_sizes(self, size: ScriptSize, folder: str) -> None:
+        """Test the script at a small size, and at its full size if it seems to need that."""
         size_failure = self._test_at_size(size, os.path.join(folder, "run"))
         # Some scripts insist on their real size, as Lightning does with `devices=8`.
         if size_failure and fits_here(self._full_size.num_ranks):
@@ -101,27 +116,34 @@ class ScriptTest:
                 f"Let it read its size from WORLD_SIZE or SLURM's variables; {size_failure}"
             )
         self._report_size(size)
-        self._report_files(files_before)
+
+    def _restore_checkpoints(self, new_checkpoints: list[str], backup: WeightsBackup) -> None:
+        """Move the test's checkpoints out of the real run's way, and put the earlier ones back."""
+        aside = SetAside(self._config.working_dir)
+        for path in new_checkpoints:
+            aside.move(path)
+        if restored := backup.restore(aside):
+            self._report.changes.append(f"earlier weights were put back: {_name_files(restored)}")
+        if aside.paths:
+            self._report.changes.append(
+                f"the test's checkpoints were moved to {aside.folder}: {_name_files(aside.paths)}"
+            )
 
     def _report_files(self, files_before: FileTimes) -> None:
-        """Report the files that the script has written or deleted. Only the new ones are safe to delete."""
+        """Report the files that still differ from those before the test."""
         changed = self._search.list_changed(files_before)
-        new_files = [path for path in changed if path not in files_before]
-        overwritten_files = [path for path in changed if path in files_before]
-        if new_files:
-            self._report.warnings.append(
-                f"these files are new since the test began: {_name_files(new_files)}. "
-                "Delete the test's checkpoints among them, or the real run may resume from them"
+        if new_files := [path for path in changed if path not in files_before]:
+            self._report.shown.append(f"these files are new since the test began: {_name_files(new_files)}")
+        altered = [path for path in changed if path in files_before] + self._search.list_deleted(files_before)
+        weights = self._search.select_checkpoints(altered)
+        if weights:
+            self._report.problems.append(
+                f"weights without a backup were OVERWRITTEN or DELETED: {_name_files(weights)}\n"
+                "restore or delete them before the real run"
             )
-        if overwritten_files:
+        if others := [path for path in altered if path not in weights]:
             self._report.warnings.append(
-                "these files existed before the test, and were OVERWRITTEN or appended to: "
-                f"{_name_files(overwritten_files)}. Check them before the real run"
-            )
-        if deleted_files := self._search.list_deleted(files_before):
-            self._report.warnings.append(
-                "these files existed before the test, and were DELETED or renamed: "
-                f"{_name_files(deleted_files)}. Check whether the real run needs them"
+                f"like its real run, the script changed or deleted these files: {_name_files(others)}"
             )
 
     def _test_at_size(self, size: ScriptSize, run_url: str) -> CommandFailure | None:

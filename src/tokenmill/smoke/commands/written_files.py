@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from tokenmill.executors.frozen.scripts import list_output_paths
 from tokenmill.mapping.script import ScriptConfig
+from tokenmill.storage.fingerprints import list_folder
 
 __all__: list[str] = []
 
@@ -53,6 +54,29 @@ class FileSearch:
     def list_deleted(self, earlier: FileTimes) -> list[str]:
         """Return the files of ``earlier`` that no longer exist."""
         return sorted(path for path in earlier if not os.path.lexists(os.path.join(self._folder, path)))
+
+    def list_folders(self) -> set[str]:
+        """Return the folders that exist now."""
+        paths = itertools.islice(self._walk(), _MAX_ENTRIES)
+        return {self._shorten(path) for path in paths if os.path.isdir(path)}
+
+    def list_new_checkpoints(self, files: FileTimes, folders: set[str], start_ns: int) -> list[str]:
+        """Return the checkpoints that were created since some files and folders were listed at ``start_ns``.
+
+        For a checkpoint in a new folder, that folder is returned, since a script may resume from the rest.
+        """
+
+        def is_new(path: str) -> bool:  # the search has limits, so it may have missed an old file
+            full_path = os.path.join(self._folder, path)
+            statuses = [os.lstat(full_path), *list_folder(full_path).statuses.values()]
+            return all(status.st_ctime_ns >= start_ns for status in statuses)
+
+        new_folders = sorted(self.list_folders() - folders)
+        checkpoints = set()
+        for path in self.select_checkpoints([path for path in self.read_times() if path not in files]):
+            parents = [folder for folder in new_folders if path.startswith(folder + os.sep)]
+            checkpoints.add(next(filter(is_new, [*parents, path]), ""))
+        return sorted(checkpoints - {""})
 
     def select_checkpoints(self, paths: list[str]) -> list[str]:
         """Return the paths that belong to ``--checkpoint``, or that are named like files of weights."""
