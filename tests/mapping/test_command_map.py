@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from tokenmill.cli import app
 from tokenmill.errors import ItemError
-from tokenmill.mapping import item_files, live_output
+from tokenmill.mapping import item_files, live_output, surroundings
 from tokenmill.mapping.command_context import build_command
 from tokenmill.mapping.placeholders import parse_command
 from tokenmill.mapping.shell_process import run_script
@@ -120,6 +120,38 @@ def test_map_command_is_refused_if_a_folder_changes_that_all_items_read():
     Path("corpus/first").write_text("a2\nb2\n")
     assert "the folder 'corpus' has changed" in run_map(*words, code=1).stderr
     assert run_map("--use-new-inputs", *words).stdout == "a2\nb2\n"
+
+
+def test_map_command_is_refused_if_a_large_folder_changes_or_an_output_is_deleted():
+    for folder in (Path("corpus"), Path("out")):
+        folder.mkdir()
+        for number in range(1001):
+            (folder / str(number)).write_text("old")
+    words = ("grep -rl new corpus >{}.found; cp {}.found out", "a")
+    run_map(*words)
+    Path("out/notes").write_text("an output folder may change")
+    Path("a.found").unlink()
+    assert "the output 'a.found' was deleted" in run_map(*words, code=1).stderr
+    Path("corpus/7").write_text("new")
+    assert "'corpus' has changed" in run_map(*words, code=1).stderr
+    run_map("--use-new-inputs", *words)
+    run_map(*words)
+    assert Path("a.found").read_text() == "corpus/7\n"
+
+
+def test_map_command_is_refused_only_after_an_upgrade_of_a_package_that_it_uses(monkeypatch):
+    versions = {"pyyaml": "1", "numpy": "1"}
+    monkeypatch.setattr(surroundings, "installed_versions", lambda: dict(versions))
+    Path("a.py").write_text("import os, yaml")
+    words = (": a.py; echo {} >>calls", "item")
+    run_map(*words)
+    versions["numpy"] = "2"
+    run_map(*words)
+    versions["pyyaml"] = "2"
+    assert "pyyaml was 1, is 2" in run_map(*words, code=1).stderr
+    run_map("--use-new-inputs", *words)
+    run_map(*words)
+    assert Path("calls").read_text().split() == ["item", "item"]
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ import tokenmill
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputChangedError, MapError
 from tokenmill.executors.control import trust
 from tokenmill.executors.frozen.pickles import Digester, hash_bytes
-from tokenmill.mapping import batches, item_files, job, surroundings
+from tokenmill.mapping import batches, item_files, job
 from tokenmill.run_folder.reading import folders_of
 
 SCRIPT = """
@@ -212,7 +212,7 @@ def test_recorded_peak_memory_of_a_map_includes_its_child_process(monkeypatch):
 
 
 @pytest.mark.not_quick
-def test_map_follows_an_edited_file_and_is_refused_in_another_working_folder(tmp_path, monkeypatch, capsys):
+def test_map_follows_an_edited_file_and_is_refused_in_another_working_folder(tmp_path, monkeypatch):
     def map_files(**options):
         items = [(tmp_path / "a", 10)]
         return tokenmill.map(
@@ -222,9 +222,7 @@ def test_map_follows_an_edited_file_and_is_refused_in_another_working_folder(tmp
     Path("a").write_text("1")
     assert map_files() == [1]
     Path("a").write_text("2")
-    monkeypatch.setattr(surroundings, "installed_versions", lambda: {"numpy": "99"})
     assert map_files() == [2]
-    assert "is 99" in capsys.readouterr().err
     monkeypatch.chdir(tmp_path.parent)
     with pytest.raises(InputChangedError, match="working folder"):
         map_files()

@@ -60,6 +60,21 @@ def load(command, **flags):
     return load_script(command.split(), "run", PlacementOptions(partition="gpu"), typed)
 
 
+def test_finished_command_is_refused_after_a_change_of_a_variable_or_a_large_folder(monkeypatch):
+    Path("seeded.py").write_text("import os\nprint(os.getenv('SEED'))")
+    Path("corpus").mkdir()
+    for number in range(1001):
+        Path(f"corpus/{number}").touch()
+    words = ("--", sys.executable, "seeded.py", "--data", "corpus")
+    submit(*words)
+    submit(*words)
+    monkeypatch.setenv("SEED", "2")
+    assert "$SEED" in submit(*words, code=1).stderr
+    monkeypatch.delenv("SEED")
+    Path("corpus/7").write_text("new")
+    assert "corpus" in submit(*words, code=1).stderr
+
+
 def test_submit_passes_arguments_to_the_command_unchanged():
     words = ["a b", "--json", "--help", "--", "~", "$HOME", "${inputs.x}", "${lr}", "", "1e-4", "null"]
     assert submit("--", "printf", r"%s\n", *words).stdout.splitlines() == words

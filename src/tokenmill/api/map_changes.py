@@ -5,6 +5,7 @@
     a file that an item has only read has other content            the item runs again
     such a file was deleted, or is large and was written again     refused
     a file that the item has changed, or that all items read       refused
+    a file that the item has created was deleted                   refused
     the surroundings of the function (``mapping.surroundings``)    refused
 
 A folder that an item or its command names counts as one file.
@@ -26,13 +27,15 @@ from tokenmill.api.flags import print_note
 from tokenmill.api.options import print_warning
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.pickles import hash_bytes
-from tokenmill.mapping.batches import MapConfig
+from tokenmill.mapping.batches import MapConfig, items_url
 from tokenmill.mapping.command import CommandResult, ShellCommand
 from tokenmill.mapping.item_files import Comparison, FileVersion, list_item_paths, split_result
 from tokenmill.mapping.outcomes import list_outcome_files
 from tokenmill.mapping.records import Codec, RecordKind
 from tokenmill.mapping.reuse import MapJob, list_jobs, list_keys, list_trusted_files, read_stored_keys
 from tokenmill.mapping.surroundings import Surroundings, SurroundingsRecord
+from tokenmill.mapping.unwatched_data import list_changed_paths
+from tokenmill.mapping.used_packages import find_used_packages
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.storage.fingerprints import list_folder
 
@@ -64,6 +67,17 @@ class MapCall:
     items: Sequence[Any]
     item_digests: bytes
     surroundings: Surroundings
+    modules: Sequence[str] = ()
+    """The names of the modules that the function refers to."""
+    code_files: Sequence[str] = ()
+    """The paths of the user's modules that the function or the command needs."""
+
+    def find_packages(self) -> set[str]:
+        """Return the installed packages that the function or the command uses."""
+        if isinstance(self.function, ShellCommand):  # a word may be a module, as in `python -m NAME`
+            modules = [word.removesuffix("/__main__.py") for word in self.function.other_words]
+            return find_used_packages(modules, [*self.function.scripts, *self.code_files])
+        return find_used_packages(self.modules, self.code_files)
 
     def with_keys(self, keys: Sequence[bytes]) -> "MapCall":
         """Return the call with other keys for its items."""
@@ -78,7 +92,6 @@ class _FileChanges:
 
     certain: dict[int, str] = field(default_factory=dict)
     doubtful: dict[int, str] = field(default_factory=dict)
-    deleted_outputs: dict[int, str] = field(default_factory=dict)
 
 
 def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOptions) -> MapCall:
@@ -97,11 +110,11 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
         record.forget_data_files()
         return current
 
-    if packages := record.list_package_changes(call.surroundings):
-        print_warning(f"warning: results of earlier calls were made with other packages: {_join(packages)}")
     other_changes = record.list_changes(
         call.surroundings, results.job_digests, results.find_time, call.run_url
     )
+    other_changes += record.list_package_changes(call.surroundings, results.job_digests, call.find_packages)
+    other_changes += results.list_unwatched_changes()
     files = results.compare_files()
     if options.keeps_old:
         if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
@@ -114,7 +127,7 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
 
     outdated = dict(files.certain)
     if options.uses_new:
-        outdated |= files.doubtful | files.deleted_outputs
+        outdated |= files.doubtful
     elif other_changes or files.doubtful:
         raise InputChangedError(
             "results of earlier calls of this map may be out of date",
@@ -123,8 +136,6 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
             fix=f"to run the affected items again, add {options.new_option}; "
             f"to keep their results, add {options.keep_option}",
         )
-    elif deleted := [text for index, text in files.deleted_outputs.items() if index not in outdated]:
-        print_warning(f"warning: {_join(deleted)}. To run such items again, add {options.new_option}")
     if not outdated:
         return current
     print_note(f"items that run again: {len(outdated):,}, since {_join(list(outdated.values()))}")
@@ -201,8 +212,21 @@ class _Results:
 
     def _find_time(self) -> float:
         """Return the Unix time at which the last of the results was saved."""
-        urls = (url for job in self._jobs for urls in list_outcome_files(job.folder).values() for url in urls)
-        return max((storage.written_at(url) or 0.0 for url in urls), default=0.0)
+        return max(map(_find_end_time, self._jobs), default=0.0)
+
+    def list_unwatched_changes(self) -> list[str]:
+        """Describe the changes of large folders, and of other data that the tasks do not observe."""
+        call = self._call
+        if not isinstance(call.function, ShellCommand):
+            return []
+        paths = list(filter(os.path.exists, call.function.list_shared_words()))
+        if not paths:
+            return []
+        periods = [
+            (storage.written_at(items_url(call.run_url, job.config)) or 0.0, _find_end_time(job))
+            for job in self._jobs
+        ]
+        return [f"{path!r} has changed" for path in list_changed_paths(paths, periods, call.run_url)]
 
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]
@@ -245,7 +269,7 @@ class _Results:
                 self._note_folder(changes, index, version, state, is_shared=is_shared)
             elif version.use == "created":
                 if state == "deleted":
-                    changes.deleted_outputs[index] = f"the output {path!r} was deleted"
+                    changes.doubtful[index] = f"the output {path!r} was deleted"
             elif state == "deleted":
                 # Users delete a whole folder to free disk space, and some folders exist only on the nodes.
                 if not version.is_shared and os.path.isdir(os.path.dirname(path) or "."):
@@ -272,6 +296,12 @@ class _Results:
         elif is_own_input or self._find_change_time(version.path) > self.find_time():
             change = "has changed" if state == "changed" else "was written again, and has no checksum"
             changes.doubtful[index] = f"the folder {version.path!r} {change}"
+
+
+def _find_end_time(job: MapJob) -> float:
+    """Return the Unix time at which a job saved its last result."""
+    urls = (url for urls in list_outcome_files(job.folder).values() for url in urls)
+    return max((storage.written_at(url) or 0.0 for url in urls), default=0.0)
 
 
 def _find_change_time(folder: str) -> float:

@@ -199,6 +199,8 @@ def load_map(
         surroundings=read_surroundings(
             task_variables, [*code.data_files, *modules], find_named_files(function, code.files)
         ),
+        modules=sorted(digester.modules),
+        code_files=[*code.files, *modules],
     )
     record = read_record(call.run_url, config.function_digest, call.surroundings)
     call = follow_changes(call, record, options.changes)

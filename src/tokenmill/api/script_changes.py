@@ -7,12 +7,14 @@ result. Raising it gives the job a new identity, so that the command runs again.
 from dataclasses import dataclass, replace
 
 from tokenmill.api.flags import print_note
-from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, make_executor, site_of, uses_sbatch
+from tokenmill.api.script_variables import list_changed_variables
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import site_folders
+from tokenmill.executors.launch import launches_of
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.script_data import list_changed_data
 from tokenmill.run_folder.changes import describe_changes
@@ -24,6 +26,7 @@ __all__: list[str] = []
 
 JOB = "script"
 """The name of the only job of a submitted command."""
+_SWEEP_FIX = "for a separate run, put the variable into the command, as in -- env SEED=2 COMMAND"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,9 +72,21 @@ def choose_repetition(
     if replace(earlier, repetition=0) != values:
         return earlier.repetition + 1
     if last_job.manifest() is None:  # the job is unfinished, so continue it
+        changed_variables = [] if options.keeps_old else list_changed_variables(last_job)
+        if changed_variables and _is_in_queue(last_job, placement):
+            raise InputChangedError(
+                "the command is already queued or running, with another value of a variable that it reads",
+                where=describe_changes(changed_variables),
+                fix=f"{_SWEEP_FIX}; to wait for the existing run, add --keep-old-inputs",
+            )
         return earlier.repetition
     runs_again = options.again or (not options.keeps_old and _has_changed(last_job, placement, options))
     return earlier.repetition + 1 if runs_again else earlier.repetition
+
+
+def _is_in_queue(job: JobFolder, placement: PlacementOptions) -> bool:
+    launches = launches_of(job) if uses_sbatch(placement) else []
+    return bool(launches and make_executor(placement, only_look=True).live(launches))
 
 
 def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: RerunOptions) -> bool:
@@ -80,8 +95,9 @@ def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: Reru
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)
     changes = code.list_changes()
     doubtful = code.list_doubtful_files() + list_changed_data(last_job)
-    if changes or (doubtful and options.uses_new):
-        names = describe_changes(changes + doubtful)
+    changed_variables = list_changed_variables(last_job)
+    if changes or ((doubtful or changed_variables) and options.uses_new):
+        names = describe_changes(changes + doubtful + changed_variables)
         print_note(f"the command runs again, since its code or a file that it reads has changed: {names}")
         return True
     if doubtful:
@@ -90,6 +106,12 @@ def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: Reru
             where=describe_changes(doubtful),
             fix="to run the command again, add --use-new-inputs; if the command does not read the file, "
             "add --keep-old-inputs",
+        )
+    if changed_variables:
+        raise InputChangedError(
+            "the command has finished before, with another value of a variable that it reads",
+            where=describe_changes(changed_variables),
+            fix=f"{_SWEEP_FIX}; to run it again, add --again; to keep its result, add --keep-old-inputs",
         )
     if not code.has_project_record:
         print_note(

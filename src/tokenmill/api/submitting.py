@@ -24,6 +24,7 @@ from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.saved_command import SavedCommand
 from tokenmill.api.script_changes import JOB, RerunOptions, choose_repetition
+from tokenmill.api.script_variables import record_variables
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import plain
@@ -38,6 +39,7 @@ from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
 from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.reading import folders_of
@@ -107,7 +109,16 @@ def start_script(
     check = build_check(placement, is_real_run=not manner.dry_run)
     check.check_submitted(run.recipe.jobs[0].config["command"])
     print_findings(check, is_quiet=output.quiet)
-    start_run(run, manner, placement, notifying, output)
+    if manner.dry_run:
+        start_run(run, manner, placement, notifying, output)
+        return
+    folder = lay_out(run.recipe, storage.absolute(run.run_dir))[JOB].folder
+    num_launches = len(folder.launch_order())
+    try:
+        start_run(run, manner, placement, notifying, output)
+    finally:
+        if len(folder.launch_order()) > num_launches:  # the script has got this command's variables
+            record_variables(folder)
 
 
 def name_run(command: Sequence[str]) -> str:

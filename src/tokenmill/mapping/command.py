@@ -121,14 +121,17 @@ class ShellCommand:
     def list_item_paths(self, item: Sequence[str]) -> ItemPaths:
         """Return the words of an item's command that may be paths of files, other than its scripts."""
         values = self._fill_placeholders(item)
-        own = list(values.values())
-        shared = []
-        for word in self.other_words:
-            if WORD_MARK.search(word):
-                own.append(WORD_MARK.sub(lambda mark: values.get(mark[1], ""), word))
-            elif word not in self.scripts and not word.startswith(NODE_FOLDERS):
-                shared.append(word)
+        marked = filter(WORD_MARK.search, self.other_words)
+        own = [
+            *values.values(),
+            *(WORD_MARK.sub(lambda mark: values.get(mark[1], ""), word) for word in marked),
+        ]
+        shared = [word for word in self.list_shared_words() if not word.startswith(NODE_FOLDERS)]
         return ItemPaths(list(dict.fromkeys(own)), shared)
+
+    def list_shared_words(self) -> list[str]:
+        """Return the words that may be paths of data, and are the same for all items."""
+        return [word for word in self.other_words if not WORD_MARK.search(word) and word not in self.scripts]
 
     def _fill_placeholders(self, item: Sequence[str]) -> dict[str, str]:
         return {name: placeholder.select(item) for name, placeholder in self.template.placeholders.items()}

@@ -26,7 +26,7 @@ from tokenmill.storage.fingerprints import (
 __all__: list[str] = []
 
 NODE_FOLDERS = ("/usr/", "/bin/", "/sbin/", "/etc/", "/opt/", "/sys/")
-"""Folders whose files may differ from node to node, and so are not compared if a command names them."""
+"""Folders whose files may differ from node to node, and so are left to ``unwatched_data``."""
 _MAX_PROBES = 100
 """An item whose first strings name no file is taken for text, which spares the file server."""
 _MAX_PATH_CHARACTERS = 4096
@@ -84,6 +84,18 @@ class FileVersion(NamedTuple):
         return "same" if stamp.mtime_ns == self.mtime_ns else "unknown"
 
 
+def is_system_file(path: str) -> bool:
+    """Return whether a path belongs to the kernel or to the system's programs, and so is no data."""
+    is_program = path.startswith(NODE_FOLDERS) and not {"bin", "sbin"}.isdisjoint(path.split("/"))
+    return is_program or path.startswith(("/proc/", "/dev/", "/sys/"))
+
+
+def holds_any(folder: str, paths: Iterable[str]) -> bool:
+    """Return whether one of some paths is a folder itself, or is below it."""
+    prefix = os.path.join(os.path.realpath(folder), "")
+    return any(f"{os.path.realpath(path)}/".startswith(prefix) for path in paths)
+
+
 def list_item_paths(function: object, item: object) -> ItemPaths:
     """Return the strings that may name an item's files, without accessing the file system.
 
@@ -124,7 +136,7 @@ class FolderVersions:
     """
 
     def __init__(self, run_url: str) -> None:
-        self._own_folders = [f"{os.path.realpath(path)}/" for path in (".", run_url)]
+        self._own_folders = [os.path.realpath(path) for path in (".", run_url)]
         self._before: dict[str, LocalFiles] = {}
         self._versions: dict[str, FileVersion] = {}
         self.is_shared_input = functools.cache(_may_be_shared_input)
@@ -134,11 +146,7 @@ class FolderVersions:
 
         Left out are the folders that hold the working folder or the run, such as "." and "/".
         """
-        watched = []
-        for path in paths:
-            prefix = os.path.join(os.path.realpath(path), "")
-            if not any(folder.startswith(prefix) for folder in self._own_folders):
-                watched.append(path)
+        watched = [path for path in paths if not holds_any(path, self._own_folders)]
         self._before = {path: list_folder(path) for path in watched if path not in self._versions}
         return watched
 

@@ -17,7 +17,7 @@ import types
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from tokenmill.mapping.item_files import NODE_FOLDERS
+from tokenmill.mapping.item_files import is_system_file
 
 __all__: list[str] = []
 
@@ -41,7 +41,7 @@ def find_named_files(function: object, module_files: Collection[str]) -> list[st
 
 def _may_be_input(path: str) -> bool:
     # A module counts as code, even if the function uses its ``__file__``.
-    if path.endswith((".log", ".py")) or path.startswith((*NODE_FOLDERS, "/proc/", "/dev/")):
+    if path.endswith((".log", ".py")) or is_system_file(path):
         return False
     return os.path.isfile(path) and os.access(path, os.R_OK)
 

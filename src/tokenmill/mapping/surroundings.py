@@ -46,15 +46,20 @@ def read_surroundings(
     variables: Mapping[str, str], data_files: Sequence[str], named_files: Sequence[str]
 ) -> Surroundings:
     """Return the current surroundings, given the values that tasks get for the variables."""
-    # Sixteen bits show a change, but do not reveal a secret that has an innocent name.
-    public = {name: value for name, value in variables.items() if not secret_values({name: value})}
     return Surroundings(
         working_dir=os.getcwd(),
         packages=installed_versions(),
-        variables={name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()},
+        variables=checksum_variables(variables),
         data_files={path: _identify_file(path) for path in named_files}
         | {path: storage.sha256_of(path) for path in data_files},
     )
+
+
+def checksum_variables(variables: Mapping[str, str]) -> dict[str, int]:
+    """Return a checksum of each environment variable that is no secret."""
+    # Sixteen bits show a change, but do not reveal a secret that has an innocent name.
+    public = {name: value for name, value in variables.items() if not secret_values({name: value})}
+    return {name: zlib.crc32(os.fsencode(value)) & 0xFFFF for name, value in public.items()}
 
 
 def _identify_file(path: str) -> str:
@@ -80,6 +85,8 @@ class SurroundingsRecord:
     """The checksum, at the first call, of each named data file and each module of a command."""
     generation: int = 0
     """Number of times that all items were run again because the surroundings had changed."""
+    other_packages: dict[str, list[dict[str, str]]] = field(default_factory=dict)
+    """For each job's digest, the versions that differed from ``packages`` at each call that ran items."""
 
     def list_changes(
         self, now: Surroundings, job_digests: Iterable[str], find_time: Callable[[], float], run_url: str
@@ -113,12 +120,16 @@ class SurroundingsRecord:
         run_path = Path(run_url)
         return run_path.is_relative_to(self.working_dir) or not run_path.is_relative_to(working_dir)
 
-    def list_package_changes(self, now: Surroundings) -> list[str]:
-        """Describe each package whose version differs from that at the first call."""
+    def list_package_changes(
+        self, now: Surroundings, job_digests: Iterable[str], find_used: Callable[[], set[str]]
+    ) -> list[str]:
+        """Describe each used package that had another version when some jobs computed their results."""
+        calls = [call for digest in job_digests for call in self.other_packages.get(digest, [{}])]
+        versions = {pair for call in calls for pair in (self.packages | call).items()}
+        changed = sorted((name, old) for name, old in versions if now.packages.get(name, old) != old)
+        used = find_used() if changed else set()  # the search reads the metadata of all packages
         return [
-            f"{name} was {version}, is {now.packages[name]}"
-            for name, version in self.packages.items()
-            if now.packages.get(name, version) != version
+            f"the package {name} was {old}, is {now.packages[name]}" for name, old in changed if name in used
         ]
 
     def forget_data_files(self) -> None:
@@ -136,6 +147,9 @@ class SurroundingsRecord:
         """Note that a job is about to run items in the current surroundings."""
         earlier = self.variables.get(job_digest, []) if has_results else []
         self.variables[job_digest] = earlier if now.variables in earlier else [*earlier, dict(now.variables)]
+        differences = dict(now.packages.items() - self.packages.items())
+        calls = self.other_packages.get(job_digest, [{}]) if has_results else []
+        self.other_packages[job_digest] = calls if differences in calls else [*calls, differences]
         self.data_files = {**now.data_files, **self.data_files}
 
     def save(self, run_url: str, function_digest: str) -> None:
