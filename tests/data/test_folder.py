@@ -31,6 +31,7 @@ from tokenmill.telemetry import Counters, Report
 
 NOTES = {f"notes/{number}.TXT": b"Every basket is weighed at the gate. " * 9 for number in range(3)}
 ROWS = b"".join(json.dumps({"text": f"Row {number}."}).encode() + b"\n" for number in range(500))
+AS_DOCUMENTS = {"input_kind": "documents"}
 CLUTTER = {
     "LOGO.PNG": b"x" * 5000,
     "film.mp4": b"x" * 5000,
@@ -77,13 +78,15 @@ def write(tmp_path):
 def read(tmp_path, write):
     """Read files in the shards of a job; return the ids, and the summary with warnings and notes."""
 
-    def read(files, shard_bytes=10**9, tolerance=None, **options):
+    def read(files, shard_bytes=10**9, tolerance=None, named=(), **options):
         job = Job(
             name="read", entry="x.y", inputs={"source": "in"}, sharding=Sharding(target_bytes=shard_bytes)
         )
         job = replace(job, tolerance=tolerance or Tolerance())
         folder = JobFolder(str(tmp_path / "job"))
-        folder.write_job(job, "0" * 64, {"source": Source(paths=(write(files),))})
+        top = write(files)
+        paths = tuple(f"{top}/{name}" for name in named) or (top,)
+        folder.write_job(job, "0" * 64, {"source": Source(paths=paths)})
         plan = folder.ensure_plan()
         ids, report, counters = [], Report(), Counters()
         for shard in plan:
@@ -152,6 +155,10 @@ def test_too_many_skipped_files_is_judged_over_the_whole_job_not_per_shard(read,
         (NOTES | {"a.csv": b"body\n" + b"word " * 200_000}, {}, "text column was not found"),
         ({"a.csv": b"body\nx\n", "notes.txt": b"x"}, {}, "text column was not found"),
         ({"a.jsonl": ROWS, "b.jsonl.part": ROWS, "notes.txt": b"x"}, {}, "cannot infer"),
+        ({"a.jsonl": ROWS, "b.jsonl.gz": gzip.compress(ROWS)[:300]}, AS_DOCUMENTS, "end too early"),
+        ({"a.jsonl": ROWS, "b.jsonl": b'{"body": "x"}'}, AS_DOCUMENTS, "#text=NAME"),
+        ({"a.txt": b"x", "b.zip": b"PK and more"}, AS_DOCUMENTS, "unpack it"),
+        (NOTES | {"a.csv": b"body\nx\n"}, {"named": [*NOTES, "a.csv"]}, "#text=NAME"),
         ({"logo.png": b"x"}, {}, "cannot infer"),
         ({"a.xls": b"x"}, {"text_key": ""}, "save it as .xlsx"),
         (NOTES | {"a.zip": b"x"}, {"input_kind": "dataset"}, "unpack it"),
@@ -227,12 +234,17 @@ def test_job_on_only_scanned_pdfs_completes_and_reports_each_scan(read, monkeypa
 
 def test_checksum_files_beside_a_dataset_do_not_make_tasks_list_all_input_files(read, monkeypatch):
     monkeypatch.delattr(JobFolder, "list_planned_pieces")
-    files = {"a.jsonl": ROWS, "a.jsonl.md5": b"x", "warc.paths.gz": b"x", "README.md": b"x"}
+    files = {"a.jsonl": ROWS, "a.jsonl.md5": b"x", "warc.paths.gz": b"x"}
     assert len(read(files)[0]) == 500
 
 
 def test_readme_and_logo_in_a_dataset_folder_are_not_read_as_documents(read):
     assert len(read({"a/rows.jsonl": ROWS, "a/README.md": b"About it.", "logo.png": b"x"})[0]) == 500
+
+
+def test_named_readme_and_a_table_called_license_are_read(read):
+    files = {"README.md": b"About pears.", "guide.md": b"Weigh every basket.", "license.csv": b"text\nOne\n"}
+    assert len(read(files, named=files)[0]) == 3
 
 
 def test_missing_converter_library_raises_instead_of_skipping_the_file(read, monkeypatch):

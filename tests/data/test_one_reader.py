@@ -15,10 +15,10 @@ import tokenmill
 from tokenmill.cli.generate import GenerateOptions, _read_rows, _take_prompts
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.decontaminate_jobs import TaskConfig, _items_of
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.readers import Account, ReaderConfig
 from tokenmill.data.removal.request import Request
 from tokenmill.data.rows import find_whole_piece, read_row_batches, read_rows
-from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.evaluation.tasks import items
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
 from tokenmill.recipes.given_inputs.prompt_column import _find_usual_column
@@ -338,11 +338,10 @@ def test_single_column_word_list_may_have_any_header_name(save, name):
     assert [row[name] for row in of_items(piece)] == ["cat", "dog", "question", "plum"]
 
 
-@pytest.mark.parametrize("title", [b"Export 2024\n", b"Cities\n", b"My notes\nMay 2024\n\n"])
-def test_title_rows_above_a_single_column_csv_are_skipped_with_a_warning(save, title):
+@pytest.mark.parametrize("title", [b"Cities\n\n", b"My notes\nMay 2024\n\n"])
+def test_title_that_a_blank_line_separates_from_a_single_column_is_skipped(save, title):
     piece = save("a.csv", title + b"text\n" + b"Rome\n" * 20)
-    with pytest.warns(UserWarning, match="title"):
-        assert of_documents(piece) == of_items(piece) == [{"text": "Rome"}] * 20
+    assert of_documents(piece) == of_items(piece) == [{"text": "Rome"}] * 20
 
 
 def test_configured_text_column_is_found_below_a_title_that_looks_like_a_header(save):
@@ -352,15 +351,10 @@ def test_configured_text_column_is_found_below_a_title_that_looks_like_a_header(
     ]
 
 
-def test_skipped_title_rows_of_a_single_column_csv_are_counted(save, caplog):
-    account = Account()
-    piece = save("a.csv", b"My notes\nMay 2024\n\ntext\nCall Ann.\n")
-    assert [each.text for each in read_documents([piece], ReaderConfig(), account)] == ["Call Ann."]
-    assert account.noted == {"title_rows": 2}
-    assert len(list(read_rows([piece], None, account))) == 1
-    assert account.noted == {"title_rows": 4}
-    assert len(of_generate(save("b.csv", "Exam\nquestion\n你叫什么\n天气好吗\n".encode()))) == 2
-    assert "skipped as a title: 1" in caplog.text
+def test_rows_directly_above_the_header_of_a_single_column_are_refused(save):
+    piece = save("a.csv", "Exam\nquestion\n你叫什么\n天气好吗\n".encode())
+    with pytest.raises(InputError, match=r"a title or data[\s\S]*#columns="):
+        of_generate(piece)
 
 
 def test_removal_list_of_person_names_without_a_header_is_read_in_full(save):

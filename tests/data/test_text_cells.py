@@ -284,10 +284,10 @@ def test_pii_in_json_keys_is_redacted_without_losing_colliding_entries(scrub, st
 
 
 def test_number_is_redacted_as_a_phone_only_if_its_json_key_names_a_phone_number(scrub):
-    others = {"mobile_app_downloads": 4157360001, "phone_sales": "12000000", "phone_views": 4157360002}
-    others["customer.phone_sales"] = "4157360003"
+    others = {"mobile_app_downloads": 4157360001, "phone_sales": "12000000", "phone_added": 1757360002}
     others["version_string"] = "5.12.3.41"
     keys = ["home_phone", "mobileNumber", "phone_no", "phone_2", "phone_number_primary", "customer.phone"]
+    keys.append("phone_sales_team")
     given = dict.fromkeys(keys, "4157362996") | others
     wanted = dict.fromkeys(keys, PHONE) | others
     assert scrub(call(args=given)) == call(args=wanted)
@@ -580,6 +580,16 @@ def test_text_edit_that_cannot_be_mapped_back_to_cells_raises_config_error(tmp_p
     path = save(tmp_path / "a.jsonl", [{"messages": chat("Who?", "Me.")}])
     with pytest.raises(ConfigError, match="cannot be written back"):
         run_pipeline([path], [block(edit="summarise")], ["messages"])
+
+
+def test_card_number_is_redacted_under_any_key_that_names_a_card(scrub):
+    assert "4532015112830366" not in str(scrub(call(args={"card_id": "4532015112830366"})))
+
+
+def test_custom_block_replaces_what_only_a_system_message_has(tmp_path, run_pipeline):
+    path = save(tmp_path / "a.jsonl", [converse(ADDRESS, "Who?")])
+    (document,) = run_pipeline([path], [ScrubStream()], ["messages"])
+    assert restore_row(document) == converse("X", "Who?")
 
 
 def test_custom_block_can_opt_in_to_editing_every_cell_including_system_messages(tmp_path, run_pipeline):

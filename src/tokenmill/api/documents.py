@@ -100,8 +100,6 @@ def read_pieces(
                 f"texts that are not UTF-8: {count:,} ({reason}); pass encoding=NAME to name their encoding",
                 stacklevel=2,
             )
-    if num_skipped := account.noted.get("title_rows"):
-        warnings.warn(f"rows skipped as the title above a table's only column: {num_skipped}", stacklevel=2)
     if problems:
         warnings.warn(
             f"records that could not be read: {num_problems:,}; the first is {problems[0]}", stacklevel=2

@@ -23,6 +23,7 @@ from tokenmill.listing.file_types import (
 )
 from tokenmill.listing.input_files import InputFile
 from tokenmill.listing.locations import files_of_paths, is_local_input
+from tokenmill.listing.options import list_named_urls
 from tokenmill.operations.report_sections.files import format_types
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.paths import has_manifest
@@ -57,7 +58,7 @@ def plan_files(recipe: Recipe, jobs: Sequence[Job], run_url: str) -> tuple[list[
     stops = []
     for name, (job, kind) in dict(find_readers(recipe, jobs)).items():
         files, survey = _survey_files(recipe, name, kind, run_url)
-        groups = _group_by_outcome(name, files, survey)
+        groups = _group_by_outcome(name, files, survey, list_named_urls(recipe.inputs[name]))
         all_groups += groups
         stops += [
             f"{job.name} cannot read {group.example}; remove such files from the input, or skip them with "
@@ -161,11 +162,15 @@ def find_readers(recipe: Recipe, jobs: Sequence[Job]) -> Iterator[tuple[str, tup
             yield name, (job, reader.get("input_kind", "auto"))
 
 
-def _group_by_outcome(name: str, files: _Files, survey: InputSurvey) -> list[PlannedFiles]:
+def _group_by_outcome(
+    name: str, files: _Files, survey: InputSurvey, named_urls: frozenset[str]
+) -> list[PlannedFiles]:
     """Group the files of the input ``name`` by what a job would do with them."""
     groups = defaultdict(list)
     for file, file_type in files:
-        if reason := survey.find_skip_reason(file.name, file_type, file.num_bytes):
+        if reason := survey.find_skip_reason(
+            file.name, file_type, file.num_bytes, is_named=file.url in named_urls
+        ):
             outcome = f"skipped, {reason}"
         elif survey.is_documents and file_type.may_lack_text:
             outcome = _IF_DATA

@@ -32,6 +32,7 @@ from tokenmill.data.source_files.reader import suggest_recipe
 from tokenmill.data.text.encodings import decode_by_guess, find_superset
 from tokenmill.errors import InputError
 from tokenmill.listing.file_types import FileType, InputSurvey, find_type, may_be_document
+from tokenmill.listing.options import list_named_urls
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.task.document_watch import (
@@ -51,6 +52,11 @@ _MAX_PROBED = 2000
 
 If a tenth of them yield text, that is twice as many as any input needs.
 """
+_SOURCE_FIXES = {
+    "no_text_column": "name its text column: 'FILE#text=NAME'",
+    "archive": "unpack it",
+    "unknown_type": "rename it with the extension of its format, or convert it",
+}
 _SAMPLE_BYTES = 1 << 17
 _XML_HEAD_BYTES = 1 << 16
 
@@ -71,7 +77,10 @@ def find_whole_input(task: Task, piece: Piece) -> WholeInput:
 @functools.lru_cache(maxsize=4)
 def _read_whole_input(folder: JobFolder, name: str) -> WholeInput:
     """Read an input's files from the job's plan. The result is cached for the worker's next shards."""
-    return WholeInput(pieces=folder.list_planned_pieces(name))
+    source = folder.sources.get(name)
+    return WholeInput(
+        pieces=folder.list_planned_pieces(name), named_urls=list_named_urls(source.urls if source else ())
+    )
 
 
 def needs_survey(piece: Piece, found: FileType) -> bool:
@@ -92,13 +101,14 @@ def may_skip(found: FileType, survey: InputSurvey, config: ReaderConfig) -> bool
     return bool(survey.num_readable) and found.group != "shard" and found.format != "text"
 
 
-def is_dispensable(found: FileType, survey: InputSurvey, config: ReaderConfig) -> bool:
+def is_dispensable(piece: Piece, found: FileType, survey: InputSurvey, config: ReaderConfig) -> bool:
     """Return whether the job may continue despite any damage in a file.
 
     This requires a folder of documents with at least two readable files. In addition, the input must be
-    declared as documents, or the file must be a table whose rows the user has not asked for.
+    declared as documents, or the file must be a table whose rows the user has not asked for. The rows of
+    which an input mainly consists are never dispensable.
     """
-    if not survey.is_documents or survey.num_readable < 2:
+    if not survey.is_documents or survey.num_readable < 2 or survey.holds_main_rows(found, piece.num_bytes):
         return False
     # A folder that only seems to hold documents may be a corpus in a few large files.
     return config.input_kind == "documents" or (found.group == "table" and not _expects_rows(config))
@@ -252,6 +262,39 @@ def _read_workbook(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     for reason, count in conversion_account.noted.items():
         source.account.note(reason, count)
     yield from converted
+
+
+def refuse_skipped_sources(task: Task, account: Account) -> None:
+    """Fail the job if it has skipped a file that the user named, or that is a main part of the input.
+
+    Raises:
+        InputError: such a file is an archive, a table without the text column, or of an unknown type.
+    """
+    files = account.files
+    if task.job.tolerance.lost_files or files.whole is None:
+        return
+    pieces = (
+        piece for pieces in task.shard.inputs.values() for piece in pieces if piece.url in files.skipped
+    )
+    for piece in pieces:
+        _, reason, detail = files.skipped[piece.url]
+        if _is_source(piece, reason, files.survey, is_named=piece.url in files.whole.named_urls):
+            raise InputError(
+                "a file that you named, or that is a main part of the input, gives no text",
+                where=piece.url,
+                got=f"{reason} {detail}".strip(),
+                fix=f"{_SOURCE_FIXES[reason]}; to continue without it: "
+                f"--set jobs.{task.job.name}.tolerance.lost_files=true",
+            )
+
+
+def _is_source(piece: Piece, reason: str, survey: InputSurvey, *, is_named: bool) -> bool:
+    """Return whether a file that was skipped for ``reason`` is meant to be read, unlike a stray file."""
+    if reason == "no_text_column":
+        return is_named or survey.holds_main_rows(find_type(piece.url), piece.num_bytes)
+    if reason == "archive":
+        return is_named or 2 * survey.archive_bytes > survey.num_bytes
+    return reason == "unknown_type" and is_named and 2 * piece.num_bytes > survey.num_bytes
 
 
 def check_enough_is_left(task: Task, account: Account) -> None:

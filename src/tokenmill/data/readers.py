@@ -46,6 +46,7 @@ from tokenmill.listing.file_types import (
     FileType,
     InputSurvey,
     find_type,
+    is_prose_description,
 )
 from tokenmill.run_folder.jobs.job import Piece, Task
 
@@ -224,9 +225,8 @@ def _read_pieces(
         file_type = find_type(planned_piece.url)
         config = configure_reader(planned_piece, job_config)
         survey_input = functools.partial(_survey_input, planned_piece, job_config, account)
-        if survey is no_survey and (
-            folder.needs_survey(planned_piece, file_type) or config.input_kind == "documents"
-        ):
+        is_needed = folder.needs_survey(planned_piece, file_type) or config.input_kind == "documents"
+        if survey is no_survey and (is_needed or is_prose_description(planned_piece.name, file_type)):
             survey = survey_input()
         if _skip_unopened(planned_piece, file_type, survey, config, account):
             continue
@@ -236,7 +236,7 @@ def _read_pieces(
             read = functools.partial(folder.read_or_skip, read, file_type)
         elif file_type.group == "shard" and file_type.format in ROW_FORMATS:
             read = functools.partial(folder.read_rows_or_skip, read, survey_input)
-        if folder.is_dispensable(file_type, survey, config):
+        if folder.is_dispensable(planned_piece, file_type, survey, config):
             read = functools.partial(folder.read_what_is_left, read)
         if survey.is_documents and file_type.format in ("csv", "jsonl"):
             read = functools.partial(folder.read_in_likely_encoding, read, file_type)
@@ -298,7 +298,9 @@ def _skip_unopened(
     piece: Piece, found: FileType, survey: InputSurvey, config: ReaderConfig, account: Account
 ) -> bool:
     """Skip a file that its name and size already rule out, and return whether it was skipped."""
-    reason = survey.find_skip_reason(piece.name, found, piece.num_bytes)
+    whole = account.files.whole
+    is_named = whole is not None and piece.url in whole.named_urls
+    reason = survey.find_skip_reason(piece.name, found, piece.num_bytes, is_named=is_named)
     # The group "description" has the files that describe a dataset, such as its README and state.json.
     if found.group == "description":
         if config.format not in ("auto", "code", "mediawiki") or is_folder(piece.url):

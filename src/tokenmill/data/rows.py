@@ -10,7 +10,6 @@ error instead, because a benchmark, a file of prompts or a removal list must not
 
 import contextlib
 import io
-import logging
 import re
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
@@ -32,13 +31,8 @@ __all__: list[str] = []
 REPAIR_FIX = (
     "repair the file, or obtain it again; to skip a folder's other files, use a glob such as folder/*.jsonl"
 )
-_TITLE_WARNING = (
-    "%s: rows above the header of the file's only column were skipped as a title: %d. If they are data, "
-    "put the column's name in the first row."
-)
 _CELL_BORDER = re.compile(r'\t|[,;|](?! )|^"')
 """Matches a cell separator or an opening quote. A comma followed by a space counts as prose."""
-_log = logging.getLogger(__name__)
 
 
 class Row(NamedTuple):
@@ -170,14 +164,12 @@ def read_strictly(
     account = Account(on_broken=refuse_broken)
     try:
         for document in read_as("entries" if is_list else "records", [piece], config, account):
-            if num_skipped := account.noted.pop("title_rows", 0):
-                _log.warning(_TITLE_WARNING, piece.url, num_skipped)
             if not account.noted:  # after invalid bytes, reading continues only to guess the encoding
                 yield document.position, document.metadata
     except InputError as error:
         error.fill(SHEET_FIX, option.format("sheet", "NAME") or "hide the other sheets, or save one as CSV")
         raise
-    if account.noted.keys() - {"title_rows"}:
+    if account.noted:
         raise build_encoding_error(piece, account, option)
 
 

@@ -149,6 +149,7 @@ def report_reading(task: Task, account: Account) -> None:
     account.check(task.job)
     folder.report_files(task, account)
     folder.check_enough_is_left(task, account)
+    folder.refuse_skipped_sources(task, account)
     num_broken = sum(account.broken.values())
     num_records = account.documents + sum(account.skipped.values()) + num_broken
     report_skipped(task, num_records=num_records, num_broken=num_broken)

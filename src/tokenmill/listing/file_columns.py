@@ -27,7 +27,9 @@ from tokenmill.storage import FileInfo, paths
 __all__: list[str] = []
 
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
-_INTEGER = re.compile(r"-?[0-9]{1,10}")
+_INTEGER = re.compile(
+    r"-?(0[0-9]?|[1-9][0-9]{0,9})"
+)  # a month such as 01 is a number, a code such as 007 is not
 _INT32 = range(-(1 << 31), 1 << 31)
 _MAX_CACHED = 256
 _FILE_OPTIONS = ("text", "columns", "field", "sample_by")

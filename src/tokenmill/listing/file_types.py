@@ -40,6 +40,9 @@ _MEDIA = (
 )
 """Extensions of fonts, audio, video and images that ``mimetypes`` lacks in some Python versions."""
 _EXTENSION = re.compile(r"[a-z0-9]{1,10}")
+_PROSE_DESCRIPTION = re.compile(r"(.*/)?(readme|licen[cs]e)\.\w+", re.IGNORECASE)
+_SIDE_FILE_SHARE = 0.1
+"""A table below this share of the mean size of a data set's files only accompanies it, as labels do."""
 _MAX_NOTES = 9
 """Maximum number of documents that can still be regarded as the papers and notes of a data set."""
 _MIN_DATASET_BYTES = 1_000_000  # of rows, for an input with such notes to count as a data set
@@ -134,6 +137,11 @@ def _list_media_extensions() -> set[str]:
     return known | {f".{extension}" for extension in _MEDIA.split()}
 
 
+def is_prose_description(name: str, found: FileType) -> bool:
+    """Return whether a file is a README or a licence in plain text, which a user may want as a document."""
+    return found.format == "text" and bool(_PROSE_DESCRIPTION.fullmatch(name))
+
+
 def may_be_document(name: str, found: FileType) -> bool:
     """Return whether a file whose name marks it as metadata is still read in a folder of documents."""
     # Only the README at the top describes the input itself. One in a subfolder is a document.
@@ -149,19 +157,35 @@ class InputSurvey:
     """Number of files that have a reader and are not empty."""
     num_candidates: int = 0
     """Number of files that may hold text: the readable ones, archives, and files of unknown types."""
+    num_bytes: int = 0
+    """Size of these files."""
+    archive_bytes: int = 0
+    """Size of the archives among them."""
+    mean_row_bytes: float = 0.0
+    """Mean size of the files of rows if they make the input a data set, whatever its given kind, or 0."""
+
+    def holds_main_rows(self, found: FileType, num_bytes: int) -> bool:
+        """Return whether a file belongs to the rows of which the input mainly consists."""
+        if not self.mean_row_bytes:
+            return False
+        is_table = found.may_lack_text and found.format in ROW_FORMATS
+        return found.group == "shard" or (is_table and num_bytes >= _SIDE_FILE_SHARE * self.mean_row_bytes)
 
     @property
     def num_needed(self) -> int:
         """Minimum number of files that must yield text. With fewer, too little of the input is usable."""
         return min(_ENOUGH_READABLE, -(-self.num_candidates // _FILES_PER_READABLE))
 
-    def find_skip_reason(self, name: str, found: FileType, num_bytes: int) -> str:
+    def find_skip_reason(self, name: str, found: FileType, num_bytes: int, *, is_named: bool = False) -> str:
         """Return the reason to skip a file without opening it, or "" if it must be read.
 
-        ``name`` is the file's logical name.
+        ``name`` is the file's logical name. ``is_named`` means that the user has given the file's own path.
         """
         if found.group == "description":
-            return "" if may_be_document(name, found) and self.is_documents else "description"
+            # Next to rows, a README is named only because a shell has expanded a glob.
+            is_wanted = is_named and not self.mean_row_bytes and is_prose_description(name, found)
+            is_document = is_wanted or may_be_document(name, found)
+            return "" if is_document and self.is_documents else "description"
         if found.group == "media" and self.num_readable:
             return "media"
         if not self.is_documents or found.group == "shard":
@@ -203,4 +227,7 @@ def survey_input(files: Iterable[tuple[FileType, int]], kind: InputKind = "auto"
         is_documents=looks_like_documents if kind == "auto" else kind == "documents",
         num_readable=num_readable,
         num_candidates=num_readable + counts["archive"] + counts["unknown"],
+        num_bytes=sizes.total() - sizes["media"] - sizes["description"],
+        archive_bytes=sizes["archive"],
+        mean_row_bytes=0.0 if looks_like_documents else row_bytes / max(1, num_row_files),
     )

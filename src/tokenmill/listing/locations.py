@@ -28,6 +28,7 @@ from tokenmill.listing.file_columns import find_columns
 from tokenmill.listing.input_files import InputFile, short_names
 from tokenmill.listing.options import ALL_SPLITS, InputOptions, split_options
 from tokenmill.listing.repositories import list_repositories
+from tokenmill.listing.wiki_dumps import refuse_repeated_dumps
 from tokenmill.storage import FileInfo, paths
 from tokenmill.storage.versions import FileState, version_until
 
@@ -262,6 +263,7 @@ def files_of_paths(texts: Sequence[str], name: str, run_url: str = "") -> list[I
         if not listed[text]:
             raise InputError("no such input", where=f"input {name}", got=text, fix="check the path")
     by_url = {info.url: info for infos in listed.values() for info in infos}
+    refuse_repeated_dumps(by_url, f"input {name}")
     # With ``#folders=N``, the last N folders of a file's path must stay in its logical name.
     named_folders: set[str] = set()
     for text, infos in listed.items():

@@ -171,3 +171,8 @@ def _check_column_names(option: str, text: str, where: str) -> None:
             got=repr(text),
             fix=f"write #{option}=title+body; in a name, write %2B for +, %2F for / and %23 for #",
         )
+
+
+def list_named_urls(texts: Iterable[str]) -> frozenset[str]:
+    """Return an input's paths without their options, in the form of the URLs of listed files."""
+    return frozenset(storage.absolute(split_options(text)[0]) for text in texts)

@@ -37,6 +37,7 @@ _UNREADABLE = (
     "cut_off",
     "damaged",
     "encrypted",
+    "exponents",
     "no_permission",
     "too_complex",
     "too_large",

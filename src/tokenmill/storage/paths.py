@@ -15,7 +15,8 @@ from tokenmill.errors import InputError
 __all__ = ["is_description", "plain_url"]
 
 _DESCRIPTIONS = re.compile(
-    r"readme\.md|licen[cs]e(\.\w+)?|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"
+    r"readme\.md|licen[cs]e(\.(?!csv|tsv|jsonl|ndjson|parquet|arrow|xlsx)\w+)?"
+    r"|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"
     r"|_success|.*\.crc|(md5|sha\d+)sums(\.txt)?|.*\.(md5|sha\d+)|thumbs\.db|desktop\.ini"
     r"|.*:zone\.identifier|.*\.paths(\.gz)?"
     # Files that accompany Wikimedia's dumps.

@@ -67,6 +67,21 @@ def test_human_chosen_passwords_and_keys_with_symbols_are_redacted(value):
 
 
 @pytest.mark.parametrize(
+    ("path", "form", "value"),
+    [
+        *(
+            ("a.py", "DB_PASSWORD = '{}'", value)
+            for value in ("Summer-2024", "!Xk29fj", "4711", "open sesame")
+        ),
+        ("a.py", "url = 'postgres://bob:{}@host'", "opensesame"),
+        ("a.yml", "password: {}\n", "opensesame"),
+    ],
+)
+def test_password_of_plain_words_or_digits_is_redacted(path, form, value):
+    assert redact(path, form.format(value)) == form.format("REDACTED")
+
+
+@pytest.mark.parametrize(
     ("path", "text"),
     [
         ("a.py", f"connect(password={VALUE})"),
@@ -84,6 +99,8 @@ def test_human_chosen_passwords_and_keys_with_symbols_are_redacted(value):
         ("a.py", '"arn:aws:secretsmanager:*:*:secret:InfluxDB-RepoToken-*"'),
         ("a.py", """connect(user="o'neil", password=pw1hash)"""),
         ("a.py", 'password_hash = "sha256"; password_encoding = "cp1252"'),
+        ("a.js", 'kind = hide ? "password" : "text"; labels = {password: "Enter a password"}'),
+        ("a.py", 'password = "$DB_KEY"; ask("Password: ", "again"); password = ""; user = "ann"'),
         ("a.css", ".sk-toggleable__label-arrow-before-hover-state {}"),
     ],
 )

@@ -245,7 +245,7 @@ def test_office_drawings_embedded_files_and_symbols_are_counted_as_left_out(read
     data = {
         "drawings": build_odt(TABLE.replace(b"<text:p>", box + b"<text:p>") % 1, kind=b"spreadsheet"),
         "embedded_files": build_odt(b"<text:p>a<draw:frame><draw:object-ole/></draw:frame></text:p>"),
-        "symbols": build_docx(PARAGRAPH % b'a</w:t><w:sym w:font="Symbol" w:char="F06D"/><w:t>'),
+        "symbols": build_docx(PARAGRAPH % b'a</w:t><w:sym w:font="Wingdings" w:char="F06D"/><w:t>'),
     }[kind]
     account = Account()
     assert read(read_office, data, account) == ["a"]
@@ -297,3 +297,8 @@ def test_large_outlook_msg_file_is_read_completely():
     text = "pears" * 500_000
     data = build_msg("1000001F", text.encode("utf-16-le"))
     assert list(read_msg(data, len(data))) == ["", text]
+
+
+def test_greek_letter_from_the_font_symbol_is_in_the_text(read):
+    data = build_docx(PARAGRAPH % b'5 </w:t><w:sym w:font="Symbol" w:char="F06D"/><w:t>g')
+    assert read(read_office, data, Account()) == ["5 μg"]

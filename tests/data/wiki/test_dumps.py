@@ -32,6 +32,7 @@ from tokenmill.data.wiki.pages import WikiPage, read_pages
 from tokenmill.data.wiki.site import WikiSite
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report import collect
 from tokenmill.recipes.budget.text import amount_of, reading_of
 from tokenmill.run_folder.jobs import plan
@@ -357,3 +358,11 @@ def test_reading_report_lists_sentence_counts_separately_from_document_counts(tm
     report_reading(task, Account(documents=1, noted={"wiki_lost_inline": 1, "wiki_sentences_left_out": 5}))
     rows = {figure["unit"]: figure["rows"] for figure in task.report.figures}
     assert rows == {"documents": [["wiki_lost_inline", 1]], "sentences": [["wiki_sentences_left_out", 5]]}
+
+
+def test_input_with_both_a_dump_and_its_parts_is_refused(tmp_path: Path) -> None:
+    for ending in ("1.xml-p1p9.bz2", "2.xml-p10p19.bz2", ".xml.bz2"):
+        (tmp_path / f"dewiki-latest-pages-articles{ending}").write_bytes(b"x")
+    assert len(files_of_paths([f"{tmp_path}/*.xml-p*"], "dump")) == 2
+    with pytest.raises(InputError, match="same wiki dump twice"):
+        files_of_paths([f"{tmp_path}/*"], "dump")

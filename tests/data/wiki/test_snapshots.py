@@ -123,12 +123,19 @@ def test_wikimedia_dump_file_names_are_recognised_as_public_sources(name: str) -
     assert not InputRoute(name="teamwiki-2026-12-01.xml").is_public
 
 
+def test_only_the_newest_revision_of_a_page_in_an_archive_is_read(tmp_path: Path, whole) -> None:
+    revisions = [record(1, version={"identifier": number}) for number in (8, 10, 9)]
+    (tmp_path / "a.tar").write_bytes(archive(*revisions, record(2)))
+    documents = read_documents(whole(tmp_path / "a.tar"), CONFIG)
+    assert [document.metadata["wiki_revision_id"] for document in documents] == [10, 7]
+
+
 @pytest.mark.slow
 def test_wikipedia_recipe_reads_and_deduplicates_a_folder_of_html_dumps(tmp_path: Path, whole) -> None:
     page = "<p>" + " ".join(f"Voici la phrase numéro {number} du texte." for number in range(60))
     (tmp_path / "wiki").mkdir()
     (tmp_path / "wiki/SHA256SUMS").write_text("0")
-    content = archive(record(1, page), record(1, page + " Fin."))
+    content = archive(record(1, page), record(2, page + " Fin."))
     (tmp_path / "wiki/frwiki_namespace_0.tar.gz").write_bytes(gzip.compress(content))
     settings = [f"inputs.dump={tmp_path}/wiki", "vocab_size=270", "heldout_share=0"]
     run_recipe(recipes.load_recipe("wikipedia", settings), str(tmp_path / "run"), LocalExecutor())

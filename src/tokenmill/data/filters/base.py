@@ -217,7 +217,9 @@ class Filter(Block):
             return cell_rewriting.judge_cells(document, self.judge)
         if self.rewrite_unit == "line":
             return cell_rewriting.judge_lines(document, self.judge)
-        return cell_rewriting.judge_with_unknown_block(document, self.judge, self.name)
+        return cell_rewriting.judge_with_unknown_block(
+            document, self.judge, self.name, self.build_cell_rewrite()
+        )
 
     def remove_pieces(
         self, document: Document, pieces: Sequence[str], is_removed: Sequence[bool], replacement: str = ""

@@ -7,10 +7,12 @@ method:
     cell      The block gets each cell as a document, including system messages and arguments of tool calls.
               It also gets the keys of those arguments, and each decoded key and value of the JSON in a cell.
     line      The block gets the joined text, and removes or edits lines. Each line goes back into its cell.
-    unknown   A user's block gets the joined text. If it changes that text, it also gets each cell.
+    unknown   A user's block gets the joined text. If it changes that text, it also gets each cell. Otherwise
+              it gets the cells outside the text, such as system messages.
 """
 
 import bisect
+import contextlib
 import copy
 import re
 import string
@@ -31,7 +33,7 @@ from tokenmill.data.text.json_text import (
     rewrite_scalars,
 )
 from tokenmill.data.text.structure import find_code
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, TokenmillError
 
 __all__: list[str] = []
 
@@ -40,8 +42,8 @@ Judge = Callable[[Document], str | None]
 Process = Callable[[Iterator[Document]], Iterable[Document]]
 Rewrite = Callable[[Document], object]
 """A function that changes the text of a document which holds one column value or message of a row."""
-Frame = Callable[[str], tuple[str, str]]
-"""A function that takes a key, and returns the texts to put before and after that key's value.
+Frame = Callable[[str, str], tuple[str, str]]
+"""A function that takes a key and its value, and returns the texts to put before and after the value.
 
 The block can then use the key, such as ``phone``, as a cue for what the value is.
 """
@@ -80,7 +82,7 @@ class _CellJudge:
         """Rewrite a value together with its key, or alone if the block also changes the key's text."""
         if self._frame is None or not _CUE.fullmatch(key) or not _SHORT_VALUE.fullmatch(text):
             return self.rewrite_whole(text)
-        prefix, suffix = self._frame(key)
+        prefix, suffix = self._frame(key, text)
         # If the block left the added prefix and suffix intact, the text between them is the new value.
         framed = self.rewrite_whole(prefix + text + suffix)
         if framed.startswith(prefix) and framed.endswith(suffix):
@@ -188,15 +190,22 @@ def judge_lines(document: Document, judge: Judge) -> str | None:
     return reason
 
 
-def judge_with_unknown_block(document: Document, judge: Judge, block_name: str) -> str | None:
+def judge_with_unknown_block(
+    document: Document, judge: Judge, block_name: str, spare_rewrite: Rewrite | None = None
+) -> str | None:
     """Judge a text that was joined from a row's columns with a user's block, which may edit it freely.
+
+    ``spare_rewrite`` is a copy of the block. It gets the other cells of a row whose text stays unchanged, so
+    that a block which only filters keeps its state.
 
     Raises ConfigError if the change cannot be written back into the columns.
     """
     text = document.text
     reason = judge(document)
     if reason is None and has_joined_text(document):
-        _write_change(document, judge, block_name, is_text_edited=document.text != text)
+        is_text_edited = document.text != text
+        rewrite = judge if is_text_edited else spare_rewrite or judge
+        _write_change(document, rewrite, block_name, is_text_edited=is_text_edited)
     return reason
 
 
@@ -286,6 +295,8 @@ def _write_change(
         return
     if not is_text_edited or document.text == row.text:
         document.text = row.text  # the block may have edited a cell in the metadata
+        if rewrite:
+            _rewrite_other_cells(row, document, rewrite)
         return
     # First try the block on each cell.
     edits = _rewrite_cells(row.cells, document, rewrite) if rewrite else []
@@ -306,6 +317,18 @@ def _write_change(
         )
     other_edits = [(cell, text) for cell, text in edits if cell.kind != "joined" and text]
     row.write(document, [*other_edits, *zip(row.joined_cells, division.parts, strict=True)])
+
+
+def _rewrite_other_cells(row: RowText, document: Document, rewrite: Rewrite) -> None:
+    """Apply a block to the cells outside a row's text, which may hold the only thing that it replaces."""
+    edits = []
+    for cell in row.cells:
+        if cell.kind != "joined":
+            # A filter that expects a whole text may raise on a single cell, and then has nothing to replace.
+            with contextlib.suppress(TokenmillError):
+                edits += _rewrite_cells([cell], document, rewrite)
+    if changes := [(cell, text) for cell, text in edits if text and text != cell.text]:
+        row.write(document, changes)
 
 
 def _rewrite_cells(

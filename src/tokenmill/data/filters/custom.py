@@ -156,6 +156,19 @@ class CustomFilter(Filter):
         """Call the custom object's ``judge``, and convert its result to None or a drop reason."""
         return call_judge(self._custom.judge, self._class, document)
 
+    def build_cell_rewrite(self) -> Rewrite | None:
+        """Return the ``judge`` of a second instance of the class, or None if it is not a dataclass."""
+        if not dataclasses.is_dataclass(type(self._custom)):
+            return None
+        return self._judge_with_second_instance
+
+    def _judge_with_second_instance(self, cell: Document) -> None:
+        self._second_instance.judge(cell)
+
+    @functools.cached_property
+    def _second_instance(self) -> "CustomFilter":
+        return CustomFilter(dataclasses.replace(cast("Any", self._custom)), self._class)
+
 
 class CustomTransform(Block):
     """Passes documents through a custom ``process``."""

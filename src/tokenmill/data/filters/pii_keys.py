@@ -3,12 +3,15 @@
 A *cue* is a word that shows what a number is, and a key is a column name or a JSON key. Only the key's last
 word counts: ``home_phone`` holds a telephone number, but ``phone_sales`` holds an amount. Words that only say
 which number is meant, such as ``primary``, may follow the cue.
+
+A cue counts anywhere in the key if the value is hardly anything else: a card's number has a check digit, and
+few amounts have the form of a whole telephone number.
 """
 
 import re
 
 from tokenmill.data.filters.pii_phones import mentions_telephone
-from tokenmill.data.filters.pii_rules import mentions_card
+from tokenmill.data.filters.pii_rules import is_of_large_issuer, mentions_card, passes_luhn
 
 __all__: list[str] = []
 
@@ -20,17 +23,23 @@ _SUFFIX = re.compile(
 """Words that may follow a cue, as in ``phone_number_home``."""
 _KEY_BEFORE = re.compile(r'"(\w[\w.: -]{0,80})": ?"?\Z')
 _MAX_KEY_DISTANCE = 88
+_WHOLE_PHONE = re.compile(r"0\d{8,12}|[2-9]\d{9}")
+"""Matches a national number in plain digits. A Unix time, which begins with 1, does not match."""
 
 
-def frame_with_cue(key: str) -> tuple[str, str]:
+def frame_with_cue(key: str, value: str) -> tuple[str, str]:
     """Return the prefix and the suffix that show a column name or JSON key as a label before its value.
 
     Words such as "phone" or "card" are left out of the label if they come before the key's last word.
 
-    >>> frame_with_cue("home_phoneNumber"), frame_with_cue("mobile_app_downloads")
+    >>> frame_with_cue("home_phoneNumber", "1"), frame_with_cue("mobile_app_downloads", "1")
     (('home phone Number: ', ''), ('app downloads: ', ''))
     """
     words = [word for word in _WORD_GAP.split(key) if not word.isdigit()]
+    if mentions_card(" ".join(words)) and is_of_large_issuer(value) and passes_luhn(value):
+        return "card: ", ""
+    if "phone" in map(str.lower, words) and _WHOLE_PHONE.fullmatch(value):
+        return "phone: ", ""
     last = len(words) - 1
     while last > 0 and _SUFFIX.fullmatch(words[last]):
         last -= 1
@@ -49,7 +58,7 @@ def follows_false_cue(text: str, start: int) -> bool:
     match = _KEY_BEFORE.search(text, max(0, start - _MAX_KEY_DISTANCE), start)
     if match is None:
         return False
-    label, _ = frame_with_cue(match[1])
+    label, _ = frame_with_cue(match[1], "")
     return _has_cue(match[1]) and not _has_cue(label)
 
 

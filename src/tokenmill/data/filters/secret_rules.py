@@ -12,6 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import unquote
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.native import optional
@@ -33,7 +34,7 @@ _ASSIGNMENT = lazy_pattern(
     (?:(?P<sign>[ ]value=|\r?\n[ ]{1,40}value:[ ]|[ ]=(?:[ ]\()?\r?\n[ \t]{1,40}(?=["'])
       |(?::[ ]?[\w\[\]|&'. ]{1,24}?)?[ \t]{0,40}(?:=>|:=|===?|=)[ \t]{0,8}|[ \t]{0,8}:[ \t]{0,40}|>)
       |[ ]?[,(][ ]?|[ \t]{1,40})
-    (?:[bru@]?(?P<quote>"{3}|'{3}|["'`])(?P<quoted>(?:(?!(?P=quote))[^\s\\]){6,500})(?P=quote)
+    (?:[bru@]?(?P<quote>"{3}|'{3}|["'`])(?P<quoted>(?:(?!(?P=quote))[^\r\n\\]){1,500})(?P=quote)
       |(?:\\")?(?P<bare>[^\s"'`\\<>(){}\[\],;]{6,500}+)(?![(\[{]))"""
 )
 """Matches what follows such a name: the rest of the name, an assignment sign, and a quoted or bare value."""
@@ -43,7 +44,9 @@ _DESCRIPTIVE_SUFFIX = lazy_pattern(
     r"|encoding|special|symbol|scheme"
 )
 """Matches the rest of a name whose value only describes a secret, as in ``password_file``."""
-_URL_PASSWORD = lazy_pattern(r"""://[^\s/:@"'`<>]{0,100}+:([^\s/@"'`\\<>{}]{4,200}+)@""")
+_URL_PASSWORD = lazy_pattern(
+    r"""://(?P<user>[^\s/:@"'`<>]{0,100}+):(?P<password>[^\s/@"'`\\<>{}]{1,200}+)@"""
+)
 _AUTHORIZATION = lazy_pattern(r"\b(?:Bearer|Basic) ([\w+/=.~-]{16,2000}+)")
 _PLACEHOLDER = lazy_pattern(
     r"(?i)example|placeholder|change[-_]?(?:me|it|this)|your|dummy|sample|fake|redacted|xxxx|\*\*\*|\.\.\.|abcdef"
@@ -51,6 +54,14 @@ _PLACEHOLDER = lazy_pattern(
 )
 _REFERENCE = lazy_pattern(r"\$[{(]|\{\w*\}|\{\{|%[(sd]|://|^[$%<{\[(/~*&!@.+-]")
 """Matches a value that is a variable, a template field, a path or a URL, and so not a literal secret."""
+_NO_PASSWORD = lazy_pattern(
+    r"(?i)\$[{(]|\{\w*\}|\{\{|%[(sd]|<%|://|^[~.]*/|^--|^\W*$"
+    r"|^(?:\$[\w:.]+|[%@]\w+[%@]|<.*>|\[.*\]|\{.*\}|[:@]\w+|pwd?|x+)$|^\D*pass(?:w|e\b|\b)\D*$"
+    r"|^(?:str|string|text|hidden|required|optional|none|null|true|false|yes|no)(?:$|\|)"
+)
+"""Matches what stands in a password's place without being one: a reference, a label or a type."""
+_LINE_END = lazy_pattern(r"[ \t]*(?:[\r\n<]|$)")
+_SETTINGS_LANGUAGES = ("Dockerfile", "INI", "Java Properties", "Shell", "XML", "YAML")
 _WORD = r"(?:[A-Z]?[a-z]+\d{0,3}|[A-Z]+\d{0,3}|\d{1,4})"
 _IDENTIFIER = lazy_pattern(rf"{_WORD}(?:[-_./:]+{_WORD})+|(?:[a-z_]+\.){{2,}}\w+")
 """Matches words joined by punctuation, or the dotted name of a class."""
@@ -125,6 +136,24 @@ def _is_literal(value: str) -> bool:
     return not _PLACEHOLDER.search(value) and not _REFERENCE.search(value)
 
 
+def _may_be_password(value: str) -> bool:
+    """Return whether a value in a place that is meant for a password may be a real one."""
+    return not _PLACEHOLDER.search(value) and not _NO_PASSWORD.search(value)
+
+
+def _is_plain_password(name: re.Match[str], match: re.Match[str], value: str, language: str) -> bool:
+    """Return whether a string is assigned to a name that ends in "password", whatever its characters are."""
+    if not name[0].startswith(("password", "passwd", "passphrase")) or match["rest"] or not match["sign"]:
+        return False
+    if match["quote"]:
+        return _may_be_password(value)
+    # Without quotes, only a whole value of a setting counts, since a word may also be prose or a variable.
+    is_variable = match["sign"] == "=" and match.string[name.start() : name.end()].isupper()
+    is_setting = language in _SETTINGS_LANGUAGES or is_variable
+    ends_line = bool(_LINE_END.match(match.string, match.end()))
+    return is_setting and ends_line and _is_literal(value) and _may_be_password(value)
+
+
 def find_assigned(text: str, language: str, min_entropy: float) -> Iterator[Found]:
     """Yield the secrets that are assigned to names such as ``password``, or are in URLs or auth headers."""
     # Replace non-ASCII characters first, so that ``lower`` keeps all offsets.
@@ -138,13 +167,16 @@ def find_assigned(text: str, language: str, min_entropy: float) -> Iterator[Foun
         value = match["quoted"] or value_end.split(match["bare"])[0]
         is_human_password = name["password"] and match["sign"] and _is_password(value) and _is_literal(value)
         is_generated = is_random(value, min_entropy) and _is_literal(value.lstrip("+/-") or value)
-        if (is_human_password or is_generated) and _is_value(match, name.start(), language):
+        is_one_long_word = len(value) >= 6 and value.split() == [value]
+        looks_secret = is_one_long_word and (is_human_password or is_generated)
+        is_secret = looks_secret or _is_plain_password(name, match, value, language)
+        if is_secret and _is_value(match, name.start(), language):
             yield start, start + len(value), "assigned_secret"
     for match in _URL_PASSWORD.finditer(text):
-        # The digits of a percent escape do not make a word a password.
-        unescaped = re.sub("%[0-9A-Fa-f]{2}", "", match[1])
-        if _is_literal(match[1]) and (is_random(unescaped, min_entropy) or _is_password(unescaped)):
-            yield *match.span(1), "url_password"
+        password = match["password"]
+        is_default = password == match["user"] and not _is_password(password)  # as in guest:guest
+        if _may_be_password(unquote(password)) and not is_default:
+            yield *match.span("password"), "url_password"
     if "Bearer " not in text and "Basic " not in text:
         return
     for match in _AUTHORIZATION.finditer(text):
@@ -222,7 +254,8 @@ def find_strings(text: str, values: dict[str, str]) -> Iterator[Found]:
     Unquoted occurrences are skipped, since a short password may also be a name in the code.
     """
     for match in re.finditer(r"""(["'`])([^"'`\n]++)(?=\1)""", text):
-        if match[2] in values:
+        is_short_word = len(match[2]) < 6 and not _is_password(match[2])  # such as "root", a user's name too
+        if match[2] in values and not is_short_word:
             yield *match.span(2), values[match[2]]
 
 

@@ -150,7 +150,7 @@ class Secrets(Filter, takes_batches=True):
             self._found_in_row = {text[start:end]: name for start, end, name in reversed(found)}
         try:
             return judge_cells(
-                document, self.judge, frame=lambda key: (f'"{key}": "', '"'), context_judge=self.judge
+                document, self.judge, frame=lambda key, _value: (f'"{key}": "', '"'), context_judge=self.judge
             )
         finally:
             self._found_in_row = {}

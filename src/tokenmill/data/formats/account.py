@@ -69,6 +69,8 @@ class WholeInput:
     """The byte ranges of all files of an input, including the ranges that other shards read."""
 
     pieces: Sequence[Piece]
+    named_urls: frozenset[str] = frozenset()
+    """The paths that the user has given. A file is among them unless a folder or a glob led to it."""
     _surveys: dict[str, InputSurvey] = field(default_factory=dict)
 
     def survey(self, kind: InputKind) -> InputSurvey:

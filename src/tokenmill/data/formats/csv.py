@@ -18,6 +18,7 @@ from tokenmill.data.formats.csv_header import TableHeader, find_header, is_wide,
 from tokenmill.data.formats.formulas import unescape_formula
 from tokenmill.data.formats.lines import Line, read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
+from tokenmill.errors import InputError
 
 __all__ = ["read_csv"]
 
@@ -53,7 +54,13 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     if source.form == "entries" and not is_wide(header.names):  # a single column of entries has no header
         header = replace(header, names=["" for _ in header.names], num_above=-1)
     elif header.num_doubtful_rows:
-        source.account.note("title_rows", header.num_doubtful_rows)
+        raise InputError(
+            "the rows above the header of a table's only column may be a title or data",
+            where=source.piece.url,
+            got=f"{header.num_doubtful_rows} above {''.join(header.names)!r}",
+            fix="put a blank line below a title; if they are data, put the column's name in the first row, "
+            "or name the column: 'FILE#columns=text'",
+        )
 
     # Parse the file, and keep the rows below the header.
     is_unquoted = header.delimiter == "\t" and _is_unquoted(file, header, source)

@@ -36,7 +36,7 @@ class TableHeader:
     num_above: int
     """The number of rows above the header, or -1 if the file has no header."""
     num_doubtful_rows: int
-    """The number of title rows above a single column, which might be data instead."""
+    """The number of rows directly above the header of a single column, which may be a title or data."""
     has_spaces: bool
     """Whether a space follows each delimiter."""
 
@@ -72,11 +72,12 @@ def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Ta
         for above in rows_by_delimiter[delimiter][:index]
         if any(above) and not above[0].startswith("sep=")
     ]
+    is_set_apart = bool(title_rows) and _follows_gap(rows_by_delimiter[delimiter], index)
     return TableHeader(
         delimiter=delimiter,
         names=[cell.strip() for cell in row],
         num_above=index,
-        num_doubtful_rows=0 if _may_be_header(row) else len(title_rows),
+        num_doubtful_rows=0 if _may_be_header(row) or is_set_apart else len(title_rows),
         has_spaces=len(row) > 1 and all(cell.startswith(" ") for cell in row[1:]),
     )
 

@@ -19,6 +19,7 @@ from tokenmill.data.extraction.worker import Worker
 from tokenmill.data.formats.containers import decompress_blocks, read_whole
 from tokenmill.data.formats.lines import split_lines
 from tokenmill.data.formats.pdf import pdf_text
+from tokenmill.data.formats.raised_digits import has_exponent
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.word_revisions import may_have_deleted_text
 from tokenmill.errors import InputError
@@ -65,6 +66,7 @@ _FIXES = {
     "unsupported": "save it as PDF or as plain text",
     "no_text": "if it holds pictures of text, save it as PDF and run: ocrmypdf IN.pdf OUT.pdf",
     "tracked_changes": "save it as .docx, or accept all changes",
+    "exponents": "save it as .docx, .xlsx or .pptx",
     "too_complex": "split it into smaller files",
     "too_large": f"raise the limit: {_SET_READER_OPTION}max_unpacked_bytes=N",
     "too_long": f"raise the limit: {_SET_READER_OPTION}max_line_bytes=N",
@@ -183,8 +185,7 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
     result = orjson.loads(answer.text)
     if "reason" in result:
         raise _build_error(result["reason"], where, result["detail"])
-    if result["format"] == "doc" and may_have_deleted_text(data):
-        raise _build_error("tracked_changes", where, "it may hold text that was deleted with tracked changes")
+    _check_old_format(result["format"], data, where)
     if len(result["text"].encode()) > config.max_line_bytes:
         raise _build_error("too_long", where, f"more than {config.max_line_bytes:,} bytes of text")
 
@@ -208,6 +209,14 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
             )
     if not has_text:
         raise _build_error("no_text", where, "the file has no text")
+
+
+def _check_old_format(format_name: str, data: bytes, where: str) -> None:
+    """Refuse a file of Office 97 to 2003 whose converted text would be wrong."""
+    if format_name == "doc" and may_have_deleted_text(data):
+        raise _build_error("tracked_changes", where, "it may hold text that was deleted with tracked changes")
+    if format_name != "msg" and has_exponent(data):
+        raise _build_error("exponents", where, "a power such as 10^6 would be read as 106")
 
 
 def _choose_converter(kind: str, data: bytes, source: ReadContext) -> str:

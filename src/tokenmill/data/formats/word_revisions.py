@@ -9,6 +9,7 @@ Source: [MS-DOC], Word (.doc) Binary File Format: Fib, PlcBteChpx, ChpxFkp, Clx 
 import io
 import struct
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 from tokenmill.native import optional
 
@@ -31,21 +32,35 @@ _OPERAND_BYTES = (1, 1, 2, 4, 2, 2, 0, 3)
 """The size of a property's value, by the top three bits of its code. 0 means that a byte gives the size."""
 
 
+class Run(NamedTuple):
+    """A run of formatted characters, with its byte offsets in the stream WordDocument."""
+
+    start: int
+    end: int
+    properties: bytes
+
+
 def may_have_deleted_text(data: bytes) -> bool:
     """Return whether a ``.doc`` file marks text as deleted, or has formatting that cannot be checked."""
     olefile = optional("olefile", "reading office documents")
     try:
         with olefile.OleFileIO(io.BytesIO(data)) as container:
-            document = container.openstream("WordDocument").read()
-            (version,) = struct.unpack_from("<H", document, _VERSION_OFFSET)
-            (flags,) = struct.unpack_from("<H", document, _FLAGS_OFFSET)
-            table = container.openstream("1Table" if flags & _USES_TABLE_1 else "0Table").read()
+            document, table = read_word_streams(container)
+        (version,) = struct.unpack_from("<H", document, _VERSION_OFFSET)
+        (flags,) = struct.unpack_from("<H", document, _FLAGS_OFFSET)
         # A fast save appends changes of formatting elsewhere. There, any author of a revision counts.
         if version < _WORD_97 or (flags & _IS_FAST_SAVED and _has_revision_authors(document, table)):
             return True
-        return any(map(_marks_deletion, _list_formats(document, table)))
+        return any(_marks_deletion(run.properties) for run in list_runs(document, table))
     except (OSError, ValueError, IndexError, struct.error):
         return True
+
+
+def read_word_streams(container: Any) -> tuple[bytes, bytes]:
+    """Return the stream WordDocument of an open OLE file, and the stream with its tables."""
+    document = container.openstream("WordDocument").read()
+    (flags,) = struct.unpack_from("<H", document, _FLAGS_OFFSET)
+    return document, container.openstream("1Table" if flags & _USES_TABLE_1 else "0Table").read()
 
 
 def _has_revision_authors(document: bytes, table: bytes) -> bool:
@@ -54,8 +69,8 @@ def _has_revision_authors(document: bytes, table: bytes) -> bool:
     return bool(num_bytes and struct.unpack_from("<H", table, start + 2)[0] > 1)
 
 
-def _list_formats(document: bytes, table: bytes) -> Iterator[bytes]:
-    """Yield the list of properties of each run of formatted characters."""
+def list_runs(document: bytes, table: bytes) -> Iterator[Run]:
+    """Yield each run of formatted characters."""
     # The list has the N + 1 borders of the pages' texts, and then the numbers of the N pages.
     start, num_bytes = struct.unpack_from("<II", document, _PAGE_LIST_OFFSET)
     num_pages = num_bytes // 8
@@ -67,15 +82,21 @@ def _list_formats(document: bytes, table: bytes) -> Iterator[bytes]:
         # A page has the borders of its runs, then half the offset of each run's properties. It ends with
         # the number of runs.
         num_runs = page[_PAGE_BYTES - 1]
-        for half_offset in filter(None, page[4 * (num_runs + 1) :][:num_runs]):
-            yield page[2 * half_offset + 1 :][: page[2 * half_offset]]
+        for index, half_offset in enumerate(page[4 * (num_runs + 1) :][:num_runs]):
+            if half_offset:
+                run_start, run_end = struct.unpack_from("<II", page, 4 * index)
+                yield Run(run_start, run_end, page[2 * half_offset + 1 :][: page[2 * half_offset]])
 
 
 def _marks_deletion(properties: bytes) -> bool:
+    # The value 0x01 is "on", and 0x81 "the opposite of the style".
+    return any(code == _DELETED and value & 1 for code, value in list_properties(properties))
+
+
+def list_properties(properties: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the code of each property of a run, with the first byte of its value."""
     offset = 0
     while offset + 2 < len(properties):
         code, first_byte = struct.unpack_from("<HB", properties, offset)
-        if code == _DELETED and first_byte & 1:  # 0x01 is "on", and 0x81 "the opposite of the style"
-            return True
+        yield code, first_byte
         offset += 2 + (_OPERAND_BYTES[code >> 13] or 1 + first_byte)
-    return False

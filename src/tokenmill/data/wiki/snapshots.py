@@ -11,9 +11,12 @@ import io
 import itertools
 import re
 import tarfile
-from collections.abc import Iterator
+from array import array
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, BinaryIO
+
+import numpy as np
 
 from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, read_whole
 from tokenmill.data.formats.jsonl import parse_lines, records_of
@@ -26,6 +29,7 @@ __all__: list[str] = []
 
 _TAR_HEAD = re.compile(rb".{257}ustar[\0 ][0 ]", re.DOTALL)
 _JSON_HEAD = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*[\[{]")
+_REVISION = re.compile("[0-9]{1,18}")
 _REDIRECT = re.compile(r"""<link [^<>]{0,200}rel=["']mw:PageProp/redirect""")
 
 
@@ -38,10 +42,46 @@ def open_snapshot(file: BinaryIO, source: ReadContext) -> Iterator[tuple[WikiPag
     head = read_whole(file, replace(source, account=Account()), tarfile.BLOCKSIZE)
     file.seek(0)
     if _TAR_HEAD.match(head):
-        # Number the records, because byte offsets in the largest archives would not fit into a position.
-        records = _read_archive(file, source) if source.is_first else ()
-        return _build_pages(enumerate(records), source)
+        return _build_pages(_read_newest_revisions(file, source), source)
     return _build_pages(records_of(file, source), source) if _JSON_HEAD.match(head) else None
+
+
+def _read_newest_revisions(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, Any]]:
+    """Yield an archive's records with their numbers, except the older revisions of a page.
+
+    Those may come before the newest one, so the archive is read twice. A sample is read only once.
+    """
+    if not source.is_first:
+        return
+    outdated: set[int] = set()
+    if not source.config.max_piece_records:
+        outdated = _find_outdated(_read_archive(file, replace(source, account=Account())))
+        file.seek(0)
+    # Number the records, because byte offsets in the largest archives would not fit into a position.
+    for number, record in enumerate(_read_archive(file, source)):
+        if number in outdated:
+            source.account.skip("wiki_older_revision")
+        else:
+            yield number, record
+
+
+def _find_outdated(records: Iterable[Any]) -> set[int]:
+    """Return the numbers of the records for whose page there is a later revision."""
+    # Arrays take a tenth of the memory of a dict, which matters for millions of pages.
+    numbers = array("q")
+    pages = array("q")
+    revisions = array("q")
+    for number, record in enumerate(records):
+        page = _read_field(record, "identifier")
+        revision = _read_field(record, "version", "identifier")
+        if page and _REVISION.fullmatch(revision):
+            numbers.append(number)
+            pages.append(hash((_read_field(record, "is_part_of", "identifier"), page)))
+            revisions.append(int(revision))
+    order = np.lexsort((np.asarray(revisions), np.asarray(pages)))
+    sorted_pages = np.asarray(pages)[order]
+    has_successor = sorted_pages[:-1] == sorted_pages[1:]
+    return set(np.asarray(numbers)[order[:-1][has_successor]].tolist())
 
 
 class _BlockFile(io.RawIOBase):

@@ -45,11 +45,6 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
     for prefix, text in _TEXT_WARNINGS.items():
         if count := sum(int(value) for name, value in counters.items() if name.startswith(prefix)):
             warnings.append(text.format(counted(count, "document")))
-    if num_title_rows := int(counters.get("read/noted/title_rows", 0)):
-        warnings.append(
-            f"Skipped as the title above a table's only column: {counted(num_title_rows, 'row')}. If they "
-            "are data, put the column's name in the first row."
-        )
     num_pages = int(counters.get("extract/spared_pages", 0))
     if num_pages > _MAX_HTML_ROW_SHARE * counters.get("extract/documents_in", 0):
         warnings.append(

@@ -10,6 +10,7 @@ import zipfile
 from xml.parsers import expat
 
 from tokenmill.data.extraction.office import ConversionError
+from tokenmill.data.extraction.office.symbols import write_symbols
 
 __all__: list[str] = []
 
@@ -67,7 +68,7 @@ def find_left_out(data: bytes) -> list[str]:
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         for kind, name_pattern, pattern in _LEFT_OUT:
             members = (archive.read(name) for name in archive.namelist() if re.fullmatch(name_pattern, name))
-            if any(re.search(pattern, member) for member in members):
+            if any(re.search(pattern, write_symbols(member)) for member in members):
                 kinds.add(kind)
     return sorted(kinds)
 

@@ -13,6 +13,7 @@ from xml.parsers import expat
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
+from tokenmill.data.extraction.office.symbols import write_symbols
 
 __all__: list[str] = []
 
@@ -143,6 +144,8 @@ def _edit_member(name: str, xml: bytes) -> bytes:
             continue
         for pattern, replacement in edits:
             xml = re.sub(pattern, replacement, xml)
+    if name.startswith("word/"):
+        return write_symbols(xml)
     if name != "content.xml":
         return xml
     if b"<office:text" in xml:
