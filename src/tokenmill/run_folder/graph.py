@@ -35,7 +35,13 @@ from tokenmill.run_folder.files.paths import (
 from tokenmill.run_folder.files.places import describe_place, replace_paths
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.option_files import find_option_files
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TASKS_OPTION, declare_kind, writes_outside
+from tokenmill.run_folder.jobs.ports import (
+    RESUME_INPUT,
+    TASKS_OPTION,
+    declare_kind,
+    is_built_in,
+    writes_outside,
+)
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
@@ -56,6 +62,8 @@ DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
 """Diagnostic options, which are not part of an alignment job's identity."""
 _METRIC_OPTIONS = (TASKS_OPTION, "metric_items")
 """Options that choose the tasks which a fine-tuning measures. They are not part of its identity."""
+_CONSENT_OPTIONS = ("allow_uncleaned", "truncate", "evaluation.truncate", "server.allow_no_key")
+"""Options of built-in jobs that only lift a refusal. Setting one must not discard the job's finished work."""
 MODEL_PREFIX = "model:"
 """The prefix of the digest of a model, an adapter or a tokenizer."""
 _FORMAT = 1
@@ -322,12 +330,32 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
     return hashlib.sha256(storage.dump_json(value)).hexdigest()
 
 
-def select_identifying_options(entry: str, config: Mapping[str, object]) -> dict[str, object]:
+def select_identifying_options(entry: str, config: Mapping[str, Any]) -> dict[str, object]:
     """Return the options of a job that are part of its identity."""
     from tokenmill.compat.unrecorded.identities import ignores_diagnostic_options
 
     ignored = (*DIAGNOSTIC_OPTIONS, *_METRIC_OPTIONS) if ignores_diagnostic_options(entry) else ()
-    return {key: value for key, value in config.items() if key not in ignored}
+    options = {key: value for key, value in config.items() if key not in ignored}
+    for name in list_consents(entry, config):
+        section, _, key = name.rpartition(".")
+        if section:
+            options[section] = {other: value for other, value in options[section].items() if other != key}
+        else:
+            del options[key]
+    return options
+
+
+def list_consents(entry: str, config: Mapping[str, object]) -> list[str]:
+    """Return the dotted names of a job's options that lift a refusal, and leave its result as it is."""
+    if not is_built_in(entry):
+        return []
+    names = []
+    for name in _CONSENT_OPTIONS:
+        section, _, key = name.rpartition(".")
+        options = config.get(section) if section else config
+        if isinstance(options, Mapping) and options.get(key) is True:
+            names.append(name)
+    return names
 
 
 def _as_first_released(value: object) -> object:

@@ -11,7 +11,7 @@ from tokenmill import storage
 from tokenmill.executors.waiting.episodes import forget_refusals
 from tokenmill.run_folder.changes import is_outdated
 from tokenmill.run_folder.files.paths import is_job, locate_job_folder, split_job_url
-from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, write_run
+from tokenmill.run_folder.graph import DIAGNOSTIC_OPTIONS, Node, list_consents, write_run
 from tokenmill.run_folder.holds import hold_for_jobs
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
@@ -105,5 +105,8 @@ def _may_now_succeed(node: Node) -> bool:
     recorded_job = node.folder.job
     requested_job = node.job
     if recorded_job.tolerance != requested_job.tolerance:
+        return True
+    entry = requested_job.entry
+    if list_consents(entry, recorded_job.config) != list_consents(entry, requested_job.config):
         return True
     return any(recorded_job.config.get(key) != requested_job.config.get(key) for key in DIAGNOSTIC_OPTIONS)
