@@ -51,7 +51,6 @@ In a checkout it is reached through symlinks.
 """
 FETCH_RUN = ".fetch"
 """Run folder of ``tokenmill fetch``, within the folder that it fills."""
-"""Prefix of a path that another job of the recipe will write."""
 _input_home = ContextVar("input_home", default=HOME)
 
 

@@ -34,9 +34,8 @@ def refuse_replaced_models(task: Task) -> None:
     for name, source in folder.sources.items():
         paths = tuple(path for part in (source, *source.parts) for path in part.paths)
         original_paths = replace_paths(paths, record.get("first_paths", {}))
-        expected = recorded.get(content_key(original_paths), "").partition(" ")[
-            0
-        ]  # without a listing's digest
+        label = recorded.get(content_key(original_paths), "")
+        expected = label.partition(" ")[0]  # without a listing's digest
         if name not in (*MODEL_INPUTS, "adapter") or not expected.startswith(MODEL_PREFIX):
             continue
         # Missing files have an empty digest. The code that reads them reports that error.

@@ -299,9 +299,8 @@ def open_data(
 
 def _check_start_tokenizer(config: TrainerConfig, start_sha256: str, shard: TokenSource) -> None:
     """Refuse a shard whose tokenizer differs from the checkpoint's, unless either is unknown."""
-    if (
-        config.start == "weights" and start_sha256 and shard.tokenizer_sha256
-    ):  # the checkpointer checks a state
+    # With ``start: state``, the checkpointer compares the tokenizers.
+    if config.start == "weights" and start_sha256 and shard.tokenizer_sha256:
         expected, got = (f"tokenizer {sha256[:12]}" for sha256 in (start_sha256, shard.tokenizer_sha256))
         raise refuse_other_tokenizer(shard.url, expected, got, "jobs.JOB.config")
 
