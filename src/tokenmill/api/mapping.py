@@ -465,19 +465,19 @@ def _note_kept_version(map_run: MapRun) -> None:
 def _store(map_run: MapRun, run_url: str, own: Iterable[MapConfig], new_items: NewItems | None) -> None:
     """Write the pickled function, and the items of a new job, to the run folder."""
     storage.make_run_folder(run_url)
-    pickled_batches = []
+    warn_of_secrets([map_run.function], run_url, "the function")
     if new_items and not storage.exists(batches.items_url(run_url, new_items.config)):
         items = [map_run.items[index] for index in new_items.indices]
         batch_ranges = map(new_items.config.indices, range(new_items.config.num_batches))
         with pickling_errors("items"):
             pickled_batches = [map_run.codec.dumps(items[span.start : span.stop]) for span in batch_ranges]
+        warn_of_secrets(pickled_batches, run_url, "an item")
         batches.write_items(run_url, new_items.config, pickled_batches, new_items.keys, new_items.indices)
     for config in own:
         batches.write_function(
             run_url, config, map_run.function, map_run.module_places, map_run.passed_variables
         )
     save_parts(run_url, map_run.config.function_digest, map_run.parts)
-    warn_of_secrets([map_run.function, *pickled_batches], run_url, "the function or an item")
 
 
 def _describe_start(map_run: MapRun, earlier: EarlierWork) -> str:
