@@ -117,6 +117,13 @@ def test_pairs_refused_by_the_judge_count_as_unclear_up_to_max_refused_share(
     assert len(read(task, "votes")) == 4
 
 
+def test_too_many_replies_without_a_verdict_fail_the_job(tmp_path: Path, server: Server) -> None:
+    pieces = pieces_of(details(tmp_path, "one", *"ab"), details(tmp_path, "other", *"cd"))
+    judging(server, lambda one, other: "Verdict: tie" if "a" in (one, other) else "Let me think", 4)
+    with pytest.raises(InputError, match=r"(?s)1 of 2 pairs.*max_refused_share=1"):
+        voting.run(config(server), task_of(tmp_path, details=pieces))
+
+
 def test_voting_job_judges_all_model_pairs_and_its_votes_feed_the_ratings_job(
     tmp_path: Path, server: Server
 ) -> None:
@@ -181,7 +188,7 @@ def test_judge_reply_without_a_verdict_is_recorded_as_unclear_and_not_as_a_vote(
     files = pieces_of(details(tmp_path, "m", "x", "zz"), details(tmp_path, "n", "yy", "z"))
     task = task_of(tmp_path, details=files)
     judging(server, shy, 4)
-    voting.run(config(server), task)
+    voting.run(config(server, max_refused_share=1), task)
     assert [vote["id"] for vote in read(task, "votes")] == ["1"]
     assert [(vote["id"], vote["winner"], vote["said"][0]) for vote in read(task, "unclear")] == [
         ("0", None, "Hard to say.")

@@ -65,7 +65,7 @@ class VotingConfig:
     max_refused_share: float = added(MAX_JUDGE_REFUSED_SHARE)
     """Maximum share of the pairs that may be unclear.
 
-    A pair is unclear if a reply has no verdict, or if the judge's server refuses it, as a content filter might.
+    A pair is unclear if a reply has no verdict, or if the judge's server refuses it, as a filter might.
     """
 
     def __post_init__(self) -> None:
