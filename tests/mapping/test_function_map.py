@@ -258,6 +258,23 @@ def test_map_refuses_old_results_after_an_edit_of_a_file_that_the_function_names
 
 
 @pytest.mark.not_quick
+def test_map_refuses_old_results_after_an_older_file_was_moved_over_a_named_one(monkeypatch):
+    Path("map_moved_file.py").write_text(
+        "import pathlib\ndef read(_): return pathlib.Path('../settings.json').read_text()\n"
+    )
+    monkeypatch.syspath_prepend(Path.cwd())
+    read = __import__("map_moved_file").read
+    Path("settings.json").write_text("1")
+    Path("other.json").write_text("2")
+    Path("work").mkdir()
+    monkeypatch.chdir("work")
+    assert tokenmill.map(read, [1], "run", executor="local") == ["1"]
+    os.replace("../other.json", "../settings.json")
+    with pytest.raises(InputChangedError, match=r"settings\.json' has changed"):
+        tokenmill.map(read, [1], "run", executor="local")
+
+
+@pytest.mark.not_quick
 def test_map_of_release_0_8_is_compared_by_the_sizes_that_it_recorded(monkeypatch):
     Path("a").write_text("1")
     assert tokenmill.map(os.path.getsize, ["a"], "run", executor="local") == [1]

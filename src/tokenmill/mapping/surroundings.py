@@ -110,8 +110,11 @@ class SurroundingsRecord:
         is_module = path.endswith(".py")
         if path not in self.data_files:  # releases up to 0.8 recorded no modules
             return is_module and os.path.getmtime(path) > find_time()
+        if checksum == self.data_files[path]:
+            return False
         # A data file that changed before the last result may be a cache that the function writes.
-        return checksum != self.data_files[path] and (is_module or os.path.getmtime(path) > find_time())
+        # `mv` and `cp -p` keep the modification time, but not the time of the status change.
+        return is_module or max(os.path.getmtime(path), os.path.getctime(path)) > find_time()
 
     def _has_other_folder(self, working_dir: str, run_url: str) -> bool:
         """Return whether the map is called from another folder, and its project was not moved or copied."""
