@@ -4,6 +4,7 @@ import pytest
 
 import tokenmill
 from tokenmill.config.yaml_values import load_yaml
+from tokenmill.errors import InputError
 from tokenmill.listing.locations import list_input
 from tokenmill.recipes.editions import EDITION
 from tokenmill.recipes.loading import find_recipe, list_recipes, load_edition, load_outline, load_recipe
@@ -59,6 +60,14 @@ def test_glob_skips_the_test_split_unless_all_splits_are_asked_for(folder):
     assert [file.url for file in list_input(text)] == [f"{folder}/train.csv"]
     (text,) = load_inputs("dedup", f"inputs.documents={folder}/*.csv#split=all")["documents"]
     assert len(list_input(text)) == 3
+
+
+def test_test_files_in_a_folder_without_a_training_split_are_refused_for_a_new_run(folder):
+    (folder / "train.csv").rename(folder / "corpus.csv")
+    overrides = [f"inputs.documents={folder}"]
+    with pytest.raises(InputError, match=r"test\.csv[\s\S]*#split=all"):
+        load_inputs("dedup", *overrides)
+    assert load_edition(find_recipe("dedup"), overrides, EDITION, has_begun=True)
 
 
 def test_explicitly_listed_test_split_files_are_read_with_a_warning(folder, caplog):

@@ -114,7 +114,8 @@ def _load_with_choices(
     pinned = pin_read_checkpoints(overrides, run_url)
 
     def load(*more: yaml_values.Override) -> Recipe:
-        recipe = pinned.restore(load_edition(url, [*pinned.overrides, *more], choices.edition))
+        loaded = load_edition(url, [*pinned.overrides, *more], choices.edition, has_begun=is_run(run_url))
+        recipe = pinned.restore(loaded)
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
         return keep_prepared_questions(begun.keep_cached_models(recipe, run_url), run_url)

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.errors import TokenmillError
+from tokenmill.errors import InputError, TokenmillError
 from tokenmill.inputs.finder import input_url
 from tokenmill.listing import crawl, samples
 from tokenmill.listing.input_files import short_names
@@ -42,7 +42,7 @@ def leave_out_heldout_splits(draft: RecipeDraft) -> RecipeDraft:
         texts = paths_of(value)
         if name in corpus_inputs:
             texts = tuple(_skip_in_corpus(draft, text) for text in texts)
-            _warn_of_named_files(draft, name, texts)
+            _check_remaining_files(draft, name, texts)
         elif name in job_by_rows_input:
             texts = tuple(_skip_in_rows(draft, text, job_by_rows_input[name]) for text in texts)
         draft = draft.with_paths(name, texts)
@@ -158,14 +158,36 @@ def _list_files(draft: RecipeDraft, text: str, *, is_whole: bool = False) -> lis
     return []
 
 
-def _warn_of_named_files(draft: RecipeDraft, name: str, texts: Sequence[str]) -> None:
-    """Warn of files that the user has listed one by one, although they are named like a test split."""
-    files = {file.url: file for text in texts for file in _list_files(draft, text)}
+def _check_remaining_files(draft: RecipeDraft, name: str, texts: Sequence[str]) -> None:
+    """Refuse files named like a test split that a folder or glob includes. Warn if the user named them."""
+    listings = {text: _list_files(draft, text) for text in texts}
+    for text, files in listings.items():
+        suspect_paths = _find_suspects(files)
+        if suspect_paths and not draft.has_begun:
+            whole_path = shlex.quote(f"{text.removesuffix(SKIP_HELDOUT)}#split={ALL_SPLITS}")
+            raise InputError(
+                "files that are named like a test or validation split would become training data",
+                where=f"inputs.{name}: {text}",
+                got=join_file_names(suspect_paths),
+                fix=f"name only the other files, or read them all: {whole_path}",
+            )
+    if suspect_paths := _find_suspects([file for files in listings.values() for file in files]):
+        _log.warning(
+            "warning: inputs.%s: you have listed files that are named like a test or validation split: %s. "
+            "To keep them out of the training data, list only the other files",
+            name,
+            join_file_names(suspect_paths),
+        )
+
+
+def _find_suspects(listed: Sequence[storage.FileInfo]) -> set[str]:
+    """Return the paths that are named like a test or validation split, if there are other data files."""
+    files = {file.url: file for file in listed}
     if len(files) < 2:
-        return
+        return set()
     names = short_names(sorted(files))
     if not any(find_split(path) in HELDOUT_SPLITS for path in names.values()):
-        return
+        return set()
     from tokenmill.listing.heldout_files import list_dataset_paths, may_be_data  # deferred, as above
 
     by_path = {path: files[url] for url, path in names.items()}
@@ -173,10 +195,4 @@ def _warn_of_named_files(draft: RecipeDraft, name: str, texts: Sequence[str]) ->
     suspect_paths = {path for path in data_paths if find_split(path) in HELDOUT_SPLITS}
     if len(suspect_paths) == len(data_paths):  # the user wants just these splits, or this is no data set
         suspect_paths = find_untrained(filter(may_be_data, by_path))
-    if suspect_paths:
-        _log.warning(
-            "warning: inputs.%s: you have listed files that are named like a test or validation split: %s. "
-            "To keep them out of the training data, list only the other files",
-            name,
-            join_file_names(suspect_paths),
-        )
+    return suspect_paths
