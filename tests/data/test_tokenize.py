@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.heldout import is_heldout
+from tokenmill.data.heldout import choose_heldout, is_heldout
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     TrainTokenizerConfig,
@@ -131,6 +131,13 @@ def test_a_small_corpus_has_heldout_documents(tmp_path, documents, num_documents
     run(TokenizeConfig(heldout_share=share, min_heldout_documents=8, batch_documents=33), task)
     counts = [len(TokenShard(str(output(task, f"{port}/00000.tokens")))) for port in ("train", "heldout")]
     assert counts == [num_documents - num_heldout, num_heldout]
+
+
+@pytest.mark.parametrize(("num_shards", "num_heldout"), [(1, 3), (2, 0)])
+def test_upsampled_documents_are_not_held_out_if_other_shards_may_have_copies(num_shards, num_heldout):
+    batch = [Document(id=f"d{index}", text="one", metadata={"upsampled": 1}) for index in range(30)]
+    [(_, _, heldout)] = choose_heldout(iter([(batch, None)]), 1e-9, 8, num_shards=num_shards)
+    assert heldout.sum() == num_heldout
 
 
 def test_token_shards_are_byte_identical_across_reruns_and_batch_sizes(

@@ -35,6 +35,19 @@ def train(config: Options, task: Task) -> None:
         file.write(json.dumps({"step": 1, "loss": LOSSES[config.rate][config.seed]}).encode() + b"\n")
 
 
+def train_with_own_tokenizer(config: Options, task: Task) -> None:
+    import torch
+    from training_programs import MODEL
+
+    from tokenmill.checkpoint.tensor_files import State
+    from tokenmill.config.values import plain
+    from tokenmill.training.checkpointing.importing import publish_weights
+
+    train(config, task)
+    state = State(step=1, consumed_tokens=1, model=plain(MODEL), extra={"tokenizer_sha256": str(config.rate)})
+    publish_weights(task, [("model.weight", torch.zeros(1))], state, shard_bytes=1 << 20)
+
+
 def run_sweep(folder, rates):
     jobs = {"train": {"entry": f"{__name__}.train", "sharding": {"mode": "whole"}}}
     (folder / "recipe.yaml").write_text(yaml.safe_dump({"name": "small", "jobs": jobs}))
@@ -146,3 +159,13 @@ def test_repeated_evaluations_of_one_training_run_count_as_one_sample():
         row.update(value=None, state="running")
     first, second = group_seeds(rows, "min")
     assert (first["stderr"], second["p_value"]) == (None, None)
+
+
+@pytest.mark.not_quick
+def test_sweep_names_no_best_member_by_losses_of_different_tokenizers(tmp_path):
+    jobs = {"train": {"entry": f"{__name__}.train_with_own_tokenizer", "sharding": {"mode": "whole"}}}
+    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump({"name": "small", "jobs": jobs}))
+    words = ["run", str(tmp_path / "recipe.yaml"), "--run-dir", str(tmp_path / "run"), "--executor", "local"]
+    result = CliRunner().invoke(app, [*words, "--sweep", f"{RATE}=1e-5,1e-3"])
+    assert "The losses are not comparable" in " ".join(result.output.split())
+    assert not any(row["is_best"] for row in tokenmill.open_run(tmp_path / "run").sweep())

@@ -200,3 +200,17 @@ def test_checkpoint_with_a_custom_layer_needs_allow_modules_and_warns_of_edited_
     # The error's fix has the line that accepts the change.
     edit(edited.replace("    def build(", f"    {refused.value.fix.rpartition(': ')[2]}\n\n    def build("))
     tokenmill.load_model("run", device="cpu", quiet=True).close()
+
+
+def test_digests_cover_constants_and_modules_that_functions_import(tmp_path, monkeypatch):
+    package = tmp_path / "digested"
+    package.mkdir()
+    for name in ("__init__", "settings", "dotted", "late", "unused"):
+        (package / f"{name}.py").write_text("SCALE = 2")
+    (package / "layer.py").write_text(
+        "import digested.dotted\nfrom .settings import SCALE\n"
+        "class Layer:\n    def run(self):\n        from . import late\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    digests = class_digests(importlib.import_module("digested.layer").Layer)
+    assert list(digests) == [f"digested.{name}" for name in ("dotted", "late", "layer", "settings")]

@@ -71,7 +71,8 @@ def _optimizers(config: TrainerConfig, weights: dict[str, Any]) -> list[torch.op
     chosen = config.optimizer
 
     def groups(names: list[str]) -> list[dict[str, Any]]:
-        decays = [chosen.weight_decay if weights[name].dim() > 1 else 0.0 for name in names]
+        decay = 0.0 if chosen.withholds_decay and names == own else chosen.weight_decay
+        decays = [decay if weights[name].dim() > 1 else 0.0 for name in names]
         more = chosen.group_options or {}
         return [
             {"params": [weights[name]], "weight_decay": d, **more}

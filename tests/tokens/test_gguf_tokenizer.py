@@ -178,8 +178,17 @@ def test_every_gguf_pre_tokenizer_is_lossless_and_round_trips_through_export() -
     text = "It's 12345 Grüße,\r\n\n  東京 🚀 e\u0301 ab "
     for name in {id(rule): name for name, rule in RULES.items()}.values():
         tokenizer = loaded(metadata(name))
-        assert tokenizer.decode(tokenizer.encode(text)) == text, name
+        decoded = tokenizer.decode(tokenizer.encode(text))
+        assert decoded == (text.replace("e\u0301", "\u00e9") if name == "qwen35" else text), name
         assert RULES[vocabulary(tokenizer, 262, where="t")["tokenizer.ggml.pre"]].parts == RULES[name].parts
+
+
+def test_gpt_neox_tokenizer_from_gguf_normalizes_to_nfc() -> None:
+    values = metadata("olmo")
+    values["tokenizer.ggml.tokens"].insert(1, "<|padding|>")
+    values["tokenizer.ggml.token_type"].insert(1, 3)
+    tokenizer = loaded(values)
+    assert tokenizer.encode("e\u0301") == tokenizer.encode("\u00e9")
 
 
 def test_legacy_tokenizer_json_with_nfc_normalizer_exports_to_gguf() -> None:

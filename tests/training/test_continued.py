@@ -100,17 +100,13 @@ def test_explicit_default_overrides_checkpoint_model_and_plan_and_job_report_it(
 
 
 @pytest.mark.not_quick
-def test_plan_and_job_warn_that_balance_loss_of_imported_moe_is_not_applied(inputs, tmp_path, caplog):
+def test_job_applies_the_published_balance_loss_of_an_imported_moe(inputs, tmp_path):
     losses = {"router_aux_loss_coef": 0.02}
     experts = ExpertsConfig(num_experts=4, num_active=1, intermediate_size=16, published_losses=losses)
     model = replace(MODEL, experts=experts, model_type="mixtral")
     given = inputs | {"checkpoint": write_import(tmp_path / "start", model)}
-    path, fix = write_recipe(tmp_path, given), "jobs.train.config.model_changes.experts.balance_loss=0.01"
-    assert f"router_aux_loss_coef 0.02 is not applied. To change that: --set {fix}" in plan(path)
-    assert "is not applied" not in plan(path, "--set", fix)
     one(tmp_path / "job", given, changed(model=None, num_steps=2))
-    assert "neither a balance loss nor a bias" in caplog.text
-    assert saved(tmp_path / "job").state.model == plain(model)
+    assert saved(tmp_path / "job").state.model["experts"]["balance_loss"] == 0.01
 
 
 @pytest.mark.not_quick

@@ -44,16 +44,15 @@ class Updater:
         self._overlap = overlap
         self._config = config.optimizer
         self._num_steps = num_steps
-        # A short run in which every step is skipped must fail, instead of returning the model unchanged.
-        guard = GuardConfig(max_skipped_steps=min(num_steps - 1, GuardConfig.max_skipped_steps))
         self._guarded = GuardedOptimizer(
             model.buckets,
             config.optimizer,
-            guard,
+            GuardConfig(),
             model.layout.everyone,
             model=model.config,
             peak_learning_rate=config.learning_rate,
         )
+        self._guarded.guard.num_steps = num_steps
         self._weights = MasterWeights(model, self._guarded.optimizer)
         load_masters(model.source, local_tensors(model.buckets, self._guarded.optimizer))
         self._schedule = config.build_schedule(num_steps, peak=config.learning_rate)
@@ -68,7 +67,7 @@ class Updater:
         The update is skipped if the loss or the gradient is not finite.
 
         Raises:
-            TrainingError: several updates in a row were skipped.
+            TrainingError: too many updates were skipped.
         """
         lr = learning_rate(self._schedule, step - 1 if self._schedule.from_zero else step)
         decay = self._config.weight_decay_after(step, self._num_steps)

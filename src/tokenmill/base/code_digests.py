@@ -5,14 +5,17 @@ contents of its file. A notebook has no file, so classes and functions defined i
 their bytecode instead.
 """
 
+import ast
 import contextlib
 import dis
 import functools
 import hashlib
+import importlib.util
 import inspect
 import sys
 import types
 from collections.abc import Iterator
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
@@ -36,32 +39,67 @@ def class_digests(cls: type) -> dict[str, str]:
 def module_digests(cls: type) -> dict[str, str]:
     """Return the file digest of each module that a class depends on, by module name.
 
-    This covers the modules of the class and its bases, and what they import from the same packages.
-    tokenmill, torch and the standard library are left out.
+    This covers the modules of the class and its bases, and whatever their ``import`` statements name in the
+    same packages, even inside a function. tokenmill, torch and the standard library are left out.
     """
     digests: dict[str, str] = {}
     pending_modules = [base.__module__ for base in cls.__mro__]
     packages = {name.partition(".")[0] for name in pending_modules}
     packages -= {MAIN, "tokenmill", "torch", *sys.stdlib_module_names}
-    seen: set[str] = set()
+    packages |= _list_neighbours(packages)
     while pending_modules:
         name = pending_modules.pop()
-        if name in seen or name.partition(".")[0] not in packages:
+        if name in digests or name.partition(".")[0] not in packages:
             continue
-        seen.add(name)
-        members = getattr(sys.modules.get(name), "__dict__", {})
-        # A module from a run's frozen code runs the file at its loader's path, while __file__ is the
-        # original.
-        file = getattr(members.get("__loader__"), "path", None) or members.get("__file__") or ""
-        with contextlib.suppress(OSError):  # a module without a readable file cannot be compared
-            digests[name] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
-        for value in members.values():
-            if inspect.isclass(value) or inspect.isfunction(value):
-                pending_modules.append(str(value.__module__))
-            # Skip a package's module attributes, which include every submodule that happens to be loaded.
-            elif inspect.ismodule(value) and "__path__" not in members:
-                pending_modules.append(value.__name__)
+        spec = _find_module(name)
+        if spec is None:
+            continue
+        # A module from a run's frozen code runs the file at its loader's path, not the original.
+        file = getattr(spec.loader, "path", None) or spec.origin or ""
+        # A module without a readable file cannot be compared, and a compiled one has no import statements.
+        with contextlib.suppress(OSError, SyntaxError, ValueError):
+            source = Path(file).read_bytes()
+            digests[name] = hashlib.sha256(source).hexdigest()
+            pending_modules += _list_imports(ast.parse(source), spec.parent or "", packages)
     return dict(sorted(digests.items()))
+
+
+def _list_neighbours(packages: set[str]) -> set[str]:
+    """Return the top-level modules in the folder of each single-file module, unless it is installed."""
+    neighbours: set[str] = set()
+    for spec in map(_find_module, packages):
+        if spec is None or spec.origin is None or spec.submodule_search_locations is not None:
+            continue
+        folder = Path(spec.origin).parent
+        if folder.name not in ("site-packages", "dist-packages"):
+            neighbours |= {path.stem for path in folder.glob("*.py")}
+    return neighbours
+
+
+def _find_module(name: str) -> ModuleSpec | None:
+    """Return the spec of a module, or None if there is no such module. Only its parents are imported."""
+    try:
+        return importlib.util.find_spec(name)
+    except (ImportError, ValueError):
+        return None
+
+
+def _list_imports(tree: ast.Module, parent: str, packages: set[str]) -> Iterator[str]:
+    """Yield the modules that a module of the package ``parent`` imports, at least those of ``packages``."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        if not isinstance(node, ast.ImportFrom) or node.level > len(parent.split(".") if parent else ()):
+            continue
+        source = importlib.util.resolve_name("." * node.level + (node.module or ""), parent)
+        spec = _find_module(source) if source.partition(".")[0] in packages else None
+        if spec is None:
+            continue
+        # In ``from package import name``, the name is either a submodule or defined by the package.
+        for alias in node.names:
+            submodule = f"{source}.{alias.name}"
+            is_submodule = spec.submodule_search_locations is not None and _find_module(submodule)
+            yield submodule if is_submodule else source
 
 
 def main_digest(value: object) -> str:

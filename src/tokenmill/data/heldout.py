@@ -30,21 +30,25 @@ _Batch = TypeVar("_Batch", bound=Sequence[Document])
 
 
 def choose_heldout(
-    batches: Iterator[tuple[_Batch, Encoded]], share: float, min_documents: int
+    batches: Iterator[tuple[_Batch, Encoded]], share: float, min_documents: int, *, num_shards: int = 1
 ) -> Iterator[tuple[_Batch, Encoded, NDArray[np.bool_]]]:
     """Yield each batch with a mask of its held-out documents.
 
     The hash of the ids selects ``share`` of the documents. If ``share`` is not 0, more are added to reach
-    ``min_documents``, but not beyond a tenth of the documents seen so far.
+    ``min_documents``, but not beyond a tenth of the documents seen so far. A document is not added if a copy
+    of it may be trained on, because that copy came earlier or may be in another of the ``num_shards``.
     """
     minimum = min_documents if share else 0
     num_documents = 0
     num_heldout = 0
     added_ids: set[str] = set()
+    trained_ids: set[str] = set()  # of the earlier batches, for as long as documents may be added
     for batch, encoded in batches:
         ids = list_field(batch, "id")
         if has_copies(ids):
             ids = list(map(original_id, ids))  # a copy is held out if its original is
+            if num_shards > 1:
+                minimum = 0
         heldout = _mark_chosen("heldout", ids, share, uses_kernel=has_packed_texts(batch))
         if added_ids:
             heldout |= [document_id in added_ids for document_id in ids]
@@ -55,10 +59,15 @@ def choose_heldout(
             # Add the documents with the lowest hashes. The first ones might all come from one book.
             # The intersection with ``ids`` leaves out copies, whose ids were replaced above.
             candidates = {document.id for document in itertools.compress(batch, ~heldout)}.intersection(ids)
+            candidates -= trained_ids
+            if num_shards > 1:
+                candidates -= {document.id for document in batch if "upsampled" in document.metadata}
             by_hash = sorted(candidates, key=lambda document_id: _hash_of("heldout", document_id))
             added_ids.update(by_hash[:num_missing])
             heldout |= [document_id in added_ids for document_id in ids]
         num_heldout += int(np.count_nonzero(heldout))
+        if num_heldout < minimum:
+            trained_ids.update(itertools.compress(ids, ~heldout))
         yield batch, encoded, heldout
 
 

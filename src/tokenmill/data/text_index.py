@@ -117,7 +117,7 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
 
     batches = encode_documents(task, config, tokenizer, documents=read_blocks())
     for batch, encoded, heldout in choose_heldout(
-        batches, config.heldout_share, config.min_heldout_documents
+        batches, config.heldout_share, config.min_heldout_documents, num_shards=task.num_shards
     ):
         for position, document in enumerate(batch):
             port = "heldout" if heldout[position] else "train"

@@ -314,7 +314,7 @@ def _write_shards(
             )
         encoded_batches = _encode_batches(task, config, tokenizer, batches)
         for batch, encoded, heldout in choose_heldout(
-            encoded_batches, config.heldout_share, config.min_heldout_documents
+            encoded_batches, config.heldout_share, config.min_heldout_documents, num_shards=task.num_shards
         ):
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
             _add_chosen(outputs["train"], batch, encoded, mask, ~heldout)

@@ -20,6 +20,7 @@ from tokenmill.config.differences import find_differences
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError
 from tokenmill.models.config_checks import WHOLE_OPTIONS
+from tokenmill.models.huggingface.router_losses import find_balancing
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
@@ -42,6 +43,7 @@ REQUIRED_SIZES = frozenset(
 _DEFAULT_PRESET = "micro"
 _PRESET_PIN = "model"
 """The key in ``explicit_defaults`` that records that the user explicitly named the default preset."""
+_BALANCING_OPTIONS = ("balance_loss", "bias_rate")
 _MAX_SHOWN = 4
 _ORIGIN_KEYS = ("model_type", "experts.published_losses")
 """Dotted keys that record where a model came from, and change nothing that it computes."""
@@ -90,7 +92,18 @@ def continued_model(
         ConfigError: an option is unknown, or conflicts with the rest of the model.
     """
     requested_values = find_model_options(options, start.vocab_size)
-    return changed_model(start, options, asked=requested_values, context_len=context_len)
+    model = changed_model(start, options, asked=requested_values, context_len=context_len)
+    if model.experts is None or options.get("start") == "state":  # a state continues with its own model
+        return model
+    # A published model is balanced as in its own training, unless the user has decided otherwise.
+    changes = options.get("model_changes") or {}
+    set_options = {*(requested_values.get("experts") or ()), *(changes.get("experts") or ())}
+    if not set_options.isdisjoint(_BALANCING_OPTIONS):
+        set_options.update(_BALANCING_OPTIONS)
+    balancing: dict[str, Any] = {
+        option: value for option, value in find_balancing(model).items() if option not in set_options
+    }
+    return dataclasses.replace(model, experts=dataclasses.replace(model.experts, **balancing))
 
 
 def find_model_options(options: Mapping[str, Any], default_vocab_size: int = 1) -> dict[str, Any]:

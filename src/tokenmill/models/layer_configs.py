@@ -68,7 +68,7 @@ class ExpertsConfig:
     published_losses: Mapping[str, float] | None = added(None, compare=False)
     """The weights of the router's losses in the model's original config.json, by their keys there.
 
-    They have no effect on training, which mentions them in a warning. An export writes them back.
+    Continued pretraining converts them to ``balance_loss`` and ``z_loss``. An export writes them back.
     """
 
     def __post_init__(self) -> None:

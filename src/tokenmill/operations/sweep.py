@@ -14,17 +14,20 @@ have finished, and the same jobs can be ranked by another metric.
 import json
 import logging
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config.values import nearest
 from tokenmill.config.yaml_values import format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
 from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs, folders_of, read_run
@@ -33,6 +36,9 @@ from tokenmill.telemetry import Report
 __all__ = ["print_sweep", "summarise_sweep"]
 
 _DEFAULT_METRICS = ("heldout_loss", "loss")
+_BITS_PER_BYTE = "heldout.bits_per_byte"
+_SCALE_FREE_METRICS = {_BITS_PER_BYTE: "min", "heldout_accuracy": "max", "accuracy": "max"}
+"""The default metrics, with their modes, for members whose losses have different scales."""
 _PARAMETERS_COUNTER = "model_parameters"
 """Name of the counter in which a pretraining job records its number of parameters."""
 _MAX_CURVES = 8
@@ -59,6 +65,8 @@ class _Copy:
     """The last value of each metric. If the job kept its best step as its result, later steps are ignored."""
     lines: Mapping[str, list[list[float]]] = field(default_factory=dict)
     """The [step, value] points of each metric that may be plotted. Empty if the job has not started."""
+    loss_scale: Mapping[str, str] = field(default_factory=dict)
+    """What is known to set the scale of the job's loss: its tokenizer, and DPO's ``beta`` and ``loss``."""
 
 
 def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] | None:
@@ -90,7 +98,13 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     known_metrics = {
         name for origin in candidates for copy in copies_by_origin[origin] for name in copy.numbers
     }
-    if not metric:
+    mode = sweep.mode
+    differences = [] if metric else _find_scale_differences([copies_by_origin[name] for name in candidates])
+    if differences:
+        # If no job has such a metric, the members are listed without a winner.
+        metric = next((name for name in _SCALE_FREE_METRICS if name in known_metrics), _BITS_PER_BYTE)
+        mode = _SCALE_FREE_METRICS[metric]
+    elif not metric:
         metric = next((name for name in _DEFAULT_METRICS if name in known_metrics), _DEFAULT_METRICS[0])
     origins_with_metric = [
         origin for origin in candidates if any(metric in copy.numbers for copy in copies_by_origin[origin])
@@ -103,17 +117,18 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     seed_groups = []
     all_copies = [copy for copies in copies_by_origin.values() for copy in copies]
     for origin in origins_with_metric or candidates[-1:]:
-        copies_by_origin[origin] = _rank(copies_by_origin[origin], metric, sweep.mode)
+        copies_by_origin[origin] = _rank(copies_by_origin[origin], metric, mode)
         origin_rows = _build_rows(copies_by_origin[origin], metric, all_copies)
         rows += origin_rows
-        seed_groups += _add_tables(report, origin_rows, metric, sweep.mode)
+        seed_groups += _add_tables(report, origin_rows, metric, mode)
     for copies in copies_by_origin.values():
         _add_curves(report, copies, metric)
 
     # Warn about a metric that no job has, and about jobs that a diverged member keeps from running.
     warnings = []
     if not origins_with_metric and any(copy.state == "complete" for copy in copies_by_origin[candidates[-1]]):
-        warnings.append(_describe_missing(metric, known_metrics))
+        reason = f"The losses are not comparable, since they differ in {', '.join(differences)}. "
+        warnings.append((reason if differences else "") + _describe_missing(metric, known_metrics))
     if blocked_jobs := sorted(diverged - sweep.jobs.keys()):
         warnings.append(
             f"These jobs depend on a member that diverged, so they have not run: {', '.join(blocked_jobs)}. "
@@ -122,7 +137,7 @@ def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] |
     report.warn("Warnings of the sweep", *warnings)
     return {
         "metric": metric,
-        "mode": sweep.mode,
+        "mode": mode,
         "rows": rows,
         "groups": seed_groups,
         "figures": report.figures,
@@ -173,7 +188,7 @@ def _read_copies_by_origin(run_url: str, sweep: Sweep, states: Mapping[str, str]
     for name, job in sweep.jobs.items():
         copy = _read_copy(name, job, states[name], folders[name])
         if copy.state not in ("waiting", "planned"):
-            metrics = [sweep.metric.split(":", 1)[-1], *_DEFAULT_METRICS]
+            metrics = [sweep.metric.split(":", 1)[-1], *_DEFAULT_METRICS, *_SCALE_FREE_METRICS]
             copy = replace(copy, lines=_read_lines(folders[name], metrics))
         copies_by_origin.setdefault(job.origin, []).append(copy)
     return copies_by_origin
@@ -219,7 +234,29 @@ def _read_copy(name: str, job: SweptJob, state: str, folder: JobFolder) -> _Copy
     # values then mean nothing.
     if records and _has_non_finite_metric(records[-1]):
         return _Copy(name=name, job=job, state="diverged")
-    return _Copy(name=name, job=job, state=state, numbers=numbers)
+    loss_scale = _read_loss_scale(folder, output_urls)
+    return _Copy(name=name, job=job, state=state, numbers=numbers, loss_scale=loss_scale)
+
+
+def _read_loss_scale(folder: JobFolder, output_urls: Mapping[str, str]) -> dict[str, str]:
+    """Return the tokenizer's digest and the options of a finished job that set the scale of its loss."""
+    scale = {}
+    if role_of_entry(folder.job.entry).name == "dpo":
+        scale = {name: str(folder.job.config.get(name)) for name in ("beta", "loss")}
+    index_url = output_urls.get(f"checkpoint/{INDEX_NAME}")
+    extra = state_of(read_index(index_url)).extra if index_url and storage.exists(index_url) else {}
+    if extra.get("tokenizer_sha256"):
+        scale["tokenizer"] = extra["tokenizer_sha256"]
+    return scale
+
+
+def _find_scale_differences(groups: Sequence[Sequence[_Copy]]) -> list[str]:
+    """Return the keys of ``loss_scale`` in which the copies of any one job differ."""
+    differences = set()
+    for copies in groups:
+        pairs = {pair for copy in copies for pair in copy.loss_scale.items()}
+        differences |= {name for name, count in Counter(name for name, _ in pairs).items() if count > 1}
+    return sorted(differences)
 
 
 def _has_non_finite_metric(last_record: Mapping[str, Any]) -> bool:

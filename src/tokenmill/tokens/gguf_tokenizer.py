@@ -60,6 +60,7 @@ _GEMMA4_MARKUP = (
     "<|tool_response>",
 )
 """Special tokens that llama.cpp's converter declares ordinary, so that its parser sees them."""
+_QWEN_END_ID = 151_643
 _USE_OWN_TOKENIZER = "put the model's own tokenizer.json into the same folder as the GGUF file"
 
 
@@ -237,11 +238,22 @@ def _added_tokens(metadata: Mapping[str, Any], kind: str) -> list[dict[str, Any]
 def _byte_parts(metadata: Mapping[str, Any], rule: str) -> dict[str, Any]:
     """Build the normalizer, pre-tokenizer, decoder and model of a byte-level BPE tokenizer."""
     return {
-        "normalizer": None,
+        "normalizer": {"type": "NFC"} if _was_trained_with_nfc(metadata, rule) else None,
         "pre_tokenizer": {"type": "Sequence", "pretokenizers": [dict(part) for part in RULES[rule].parts]},
         "decoder": dict(BYTE_LEVEL),
         "model": _bpe_model(metadata) | {"ignore_merges": RULES[rule].ignores_merges},
     }
+
+
+def _was_trained_with_nfc(metadata: Mapping[str, Any], rule: str) -> bool:
+    """Return whether a tokenizer is Qwen's or GPT-NeoX's, whose NFC normalization GGUF does not record.
+
+    Tokenizers without that step share their pre-tokenizers, so the ids of special tokens tell them apart.
+    """
+    tokens = metadata["tokenizer.ggml.tokens"]
+    is_qwen = len(tokens) > _QWEN_END_ID and tokens[_QWEN_END_ID] == "<|endoftext|>"
+    is_neox = len(tokens) > 1 and tokens[1] == "<|padding|>"
+    return is_qwen or is_neox or rule in ("deepseek-r1-qwen", "qwen35")
 
 
 def _character_parts(metadata: Mapping[str, Any]) -> dict[str, Any]:

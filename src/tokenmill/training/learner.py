@@ -38,6 +38,7 @@ from tokenmill.training.optimization.fp8 import use_fp8
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
+from tokenmill.training.optimization.rules import with_frozen_routers
 from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.optimization.weights import EMA_KIND, MasterWeights, MovingAverage
 from tokenmill.training.parallel_model import ParallelModel
@@ -122,6 +123,7 @@ class Learner:
 
     Attributes:
         objective: custom losses, or None to train on the cross-entropy alone.
+        guard: judges each step.
         weights: the master weights, which the optimizer updates.
         average: the moving average of the weights, which the caller updates. None if it is disabled.
         before_update: called with step, loss and learning rate while the model's buckets hold the gradients.
@@ -158,6 +160,7 @@ class Learner:
             peak_learning_rate=schedule.peak,
         )
         self.optimizer = self._guarded_optimizer.optimizer
+        self.guard = self._guarded_optimizer.guard
         self.weights = MasterWeights(model, self.optimizer)
         self.average: MovingAverage | None = None
         self.before_update: Callable[[int, float, float], None] = lambda step, loss, rate: None
@@ -480,10 +483,11 @@ def build_learner(
         loader,
         batches=config.batches,
         microbatch_size=config.microbatch_size,
-        optimizer=optimizer_for(config.optimizer, model),
+        optimizer=with_frozen_routers(optimizer_for(config.optimizer, model), model),
         schedule=config.learning_rates(),
         guard=config.guard,
     )
+    learner.guard.num_steps = config.num_steps
     learner.model.mtp_weight = config.mtp_weight
     if config.fp8:
         use_fp8(learner.model)

@@ -321,9 +321,12 @@ class TrainerConfig(LoopOptions):
             keys = [key for key in written if key in SIZED_FIELDS and key not in SIZED_SECTIONS]
             keys += [f"{section}.{key}" for section in SIZED_SECTIONS for key in written.get(section, ())]
             pinned |= {key for key in keys if attrgetter(key)(self) == attrgetter(key)(default)}
-        if not pinned:
+        optimizer = self.optimizer.pin_defaults(written.get("optimizer") or {}, inputs)
+        if not pinned and optimizer is self.optimizer:
             return self
-        return replace(self, explicit_defaults=tuple(sorted({*self.explicit_defaults, *pinned})))
+        return replace(
+            self, optimizer=optimizer, explicit_defaults=tuple(sorted({*self.explicit_defaults, *pinned}))
+        )
 
     def check_bigram_init(self, model: TransformerConfig) -> None:
         """Raise ConfigError if ``bigram_init_steps`` is set but the model's init is not ``zero_outputs``."""

@@ -5,6 +5,7 @@ metrics of a logged step, and goes to the log, the checkpoints and the trackers.
 every step, and goes to the curves of the run.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,6 +17,7 @@ from tokenmill.training.monitoring.heldout import heldout_note
 from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields
 from tokenmill.training.monitoring.step_log import StepLog
 from tokenmill.training.monitoring.watch import Watch
+from tokenmill.training.optimization.guard import divergence_error
 from tokenmill.training.samples.epochs import report_epochs
 from tokenmill.training.step_clock import TimeLeft
 from tokenmill.training.tracking.tracked_job import TrackedJob
@@ -59,7 +61,11 @@ class TrainingMonitor:
             self.watch.status.add_point(step, point)
 
     def measure_heldout(self, step: int) -> dict[str, Any]:
-        """Return the held-out losses after a step, as fields of its record."""
+        """Return the held-out losses after a step, as fields of its record.
+
+        Raises:
+            DivergenceError: the held-out loss of the finished model is not finite.
+        """
         # Announce the final measurement as a phase of its own. The estimated time left covers only the steps,
         # and this measurement may take far longer.
         is_announced = step == self.config.num_steps and len(self.data.heldout) > 0
@@ -74,6 +80,9 @@ class TrainingMonitor:
             fields |= self.state.comparison.measure_curves() | self.state.bigram_start.list_fields(step)
         if is_announced:
             self.task.report_phase(f"step {step} of {step}")
+            loss = fields.get("heldout_loss") or 0.0
+            if not math.isfinite(loss) and not self.config.guard.may_end_diverged:
+                raise divergence_error("the final held-out loss", step=step, got=str(loss))
         return fields
 
     def count_step(self, step: int, result: StepResult, seconds: float) -> None:

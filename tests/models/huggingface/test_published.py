@@ -184,13 +184,12 @@ def test_model_config_imported_by_an_earlier_release_equals_the_current_one():
     assert not identity.differences(state, with_config=False)
 
 
-def test_published_router_aux_loss_is_named_in_a_warning_and_exported_once_enabled():
+def test_published_router_aux_loss_is_applied_unless_turned_off_and_is_exported():
     stored = TransformerConfig(**json.loads(json.dumps(asdict(read_sizes("mixtral")))))
-    [warning] = describe_unbalanced(continued_model(stored, 256, {}), "jobs.train.config")
-    assert "neither a balance loss nor a bias" in warning
-    assert "router_aux_loss_coef 0.02 is not applied" in warning
-    assert "--set jobs.train.config.model_changes.experts.balance_loss=0.02 " in warning
-    balanced = continued_model(stored, 256, {"model_changes": {"experts": {"balance_loss": 0.02}}})
+    unbalanced = continued_model(stored, 256, {"model_changes": {"experts": {"balance_loss": 0}}})
+    assert "neither a balance loss nor a bias" in describe_unbalanced(unbalanced)[0]
+    balanced = continued_model(stored, 256, {})
+    assert balanced.experts.balance_loss == 0.02
     assert not describe_unbalanced(balanced)
     assert write_config(balanced, seq_len=256, dtype="float32")["router_aux_loss_coef"] == 0.02
 

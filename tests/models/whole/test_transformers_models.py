@@ -44,7 +44,7 @@ from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.continued import changed_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
-from tokenmill.models.huggingface.router_losses import describe_unbalanced
+from tokenmill.models.huggingface.router_losses import has_unbalanced_routers
 from tokenmill.models.origins import KnownModel
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.whole import published_files
@@ -53,6 +53,8 @@ from tokenmill.models.whole.trace import list_block_kinds
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training.checkpointing.new_tokens import check_whole_tables
 from tokenmill.training.first_step.check import check_workload
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
+from tokenmill.training.optimization.rules import with_frozen_routers
 from tokenmill.training.planning.checks import _describe_long_sequences
 from tokenmill.training.recompute import block_runner
 
@@ -256,27 +258,28 @@ def test_lora_skips_layers_whose_adapters_would_get_no_gradient(publish):
     assert not names & {"dt_proj", "out_proj", "router"}
 
 
-def test_wrapped_model_rejects_model_changes_and_warns_about_its_unused_router_loss(publish):
+def test_wrapped_model_rejects_model_changes_and_freezes_routers_that_no_rule_names(publish):
     config = load(publish("jamba")[0]).config
-    assert "router_aux_loss_coef 0.001 is not applied" in describe_unbalanced(config)[0]
+    assert with_frozen_routers(OptimizerConfig(), config).rules[0].frozen
+    named = OptimizerConfig(rules=(ParameterRule(names="router"),))
+    assert with_frozen_routers(named, config) == named
     with pytest.raises(ConfigError, match="cannot be changed by a training"):
         changed_model(config, {"model_changes": {"num_heads": 8}})
 
 
 @pytest.mark.parametrize(
-    ("content", "text"),
+    ("content", "has_experts"),
     [
-        ({"ffn_config": {"moe_num_experts": 16, "moe_loss_weight": 0.05}}, "moe_loss_weight 0.05 is not"),
-        ({"ffn_config": {"moe_num_experts": 16}, "router_aux_loss_coef": 0.05}, "without balancing"),
-        ({"num_specialists": 16, "router_aux_loss_coef": 0.05}, "router_aux_loss_coef 0.05 is not"),
-        ({"num_local_experts": 0, "router_aux_loss_coef": 0.05}, ""),
+        ({"ffn_config": {"moe_num_experts": 16, "moe_loss_weight": 0.05}}, True),
+        ({"ffn_config": {"moe_num_experts": 16}, "router_aux_loss_coef": 0.05}, True),
+        ({"num_specialists": 16, "router_aux_loss_coef": 0.05}, True),
+        ({"num_local_experts": 0, "router_aux_loss_coef": 0.05}, False),
     ],
 )
-def test_unused_router_balance_loss_is_found_anywhere_in_the_transformers_config(content, text, publish):
+def test_experts_are_found_anywhere_in_the_transformers_config(content, has_experts, publish):
     config = HfModel(str(publish("phi")[0])).config
     kind = replace(config.transformers, config=json.dumps({"model_type": "dbrx"} | content))
-    warnings = describe_unbalanced(replace(config, transformers=kind))
-    assert [text in each for each in warnings] == ([True] if text else [])
+    assert has_unbalanced_routers(replace(config, transformers=kind)) == has_experts
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ WHOLE = {
     "cross_entropy_weight": 0,
 }
 TORCH = {
-    "SGD": {"options": {"momentum": 0.9, "dampening": 0.5}},
+    "SGD": {"weight_decay": 0.01, "options": {"momentum": 0.9, "dampening": 0.5}},
     "Adam": {"options": {"amsgrad": True}},
     "Muon": {"applies_to": "hidden_matrices"},
     "Rprop": {"weight_decay": 0},

@@ -31,6 +31,7 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameters import _generator, initialise
 from tokenmill.models.transformer import Transformer
+from tokenmill.models.whole.rounded_buffers import check_rounded_buffers
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.models.whole.trial import try_whole_model
 from tokenmill.tokens.shards import open_shards
@@ -239,10 +240,10 @@ def test_custom_model_with_unregistered_tensor_gets_register_buffer_warning(faul
     assert "register_buffer('mask', …, persistent=False)" in warning
 
 
-def test_custom_model_buffer_that_bfloat16_would_round_triggers_warning():
-    [warning] = try_whole_model(sizes_of("tricky_models.Rotating"), 12)
-    assert "add ('inv_freq',) to the class attribute `exact` of Rotating" in warning
-    assert try_whole_model(sizes_of("tricky_models.ExactlyRotating"), 12) == ()
+def test_custom_model_buffer_that_bfloat16_would_round_is_refused():
+    with pytest.raises(ConfigError, match=r"Rotating\.inv_freq"):
+        check_rounded_buffers(sizes_of("tricky_models.Rotating"), "jobs.train.config")
+    check_rounded_buffers(sizes_of("tricky_models.ExactlyRotating"), "jobs.train.config")
 
 
 def test_recomputation_of_large_custom_model_is_checked_at_small_width_or_warned_about():

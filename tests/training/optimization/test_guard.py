@@ -38,6 +38,25 @@ def test_steps_with_non_finite_loss_or_gradient_are_skipped_up_to_a_limit() -> N
         judge(subject, 7, NAN)
 
 
+@pytest.mark.parametrize(
+    ("losses", "message"),
+    [
+        ([NAN, 1.0] * 6, "6 such steps in a run of 12"),
+        ([1.0, NAN, NAN], "2 such steps at the end"),
+    ],
+)
+def test_run_fails_if_many_steps_or_its_last_steps_are_not_finite(losses: list[float], message: str) -> None:
+    def run(config: GuardConfig) -> None:
+        subject = Guard(config)
+        subject.num_steps = len(losses)
+        for step, loss in enumerate(losses, 1):
+            judge(subject, step, loss)
+
+    run(GuardConfig(max_skipped_steps=6))
+    with pytest.raises(TrainingError, match=message):
+        run(GuardConfig())
+
+
 def test_a_steady_negative_loss_is_no_spike() -> None:
     subject = Guard(GuardConfig(spike_factor=1.5, spike_window_steps=3))
     verdicts = [judge(subject, step, loss) for step, loss in enumerate([-2.0] * 4 + [-1.1, -0.9], 1)]

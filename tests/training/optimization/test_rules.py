@@ -10,7 +10,11 @@ from tokenmill.errors import ConfigError
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.training.learner import build_learner
 from tokenmill.training.optimization.mup import mup_rules
-from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY, ParameterRule
+from tokenmill.training.optimization.optimizer_config import (
+    VECTORS_DO_NOT_DECAY,
+    OptimizerConfig,
+    ParameterRule,
+)
 from tokenmill.training.optimization.rules import RuleMatcher
 
 TIED = replace(MODEL, tied_embeddings=True)
@@ -131,3 +135,14 @@ def test_parameters_without_matching_rule_use_default_optimizer_settings(inputs)
 def test_built_in_mup_rules_trigger_no_warning():
     wide = replace(MODEL, mup_base_hidden_size=8)
     assert RuleMatcher(mup_rules(wide), wide, takes_published=True).review(has_new_tokens=True) == []
+
+
+@pytest.mark.not_quick
+def test_sgd_gets_an_l2_penalty_only_if_weight_decay_is_set(inputs):
+    def train(**options):
+        return stepped(built(inputs, kind="torch.optim.SGD", **options))["head.weight"]
+
+    typed = OptimizerConfig(kind="torch.optim.SGD").pin_defaults({"weight_decay": 0.1}, ())
+    without_decay = train(weight_decay=0.0)
+    assert torch.equal(train(), without_decay)
+    assert not torch.equal(train(last_weight_decay=typed.last_weight_decay), without_decay)

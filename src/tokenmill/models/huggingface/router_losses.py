@@ -1,15 +1,13 @@
-"""Read the router loss weights in a ``config.json``, and warn if a training run goes without them.
+"""Read the router loss weights in a ``config.json``, and convert them for continued pretraining.
 
-The plan and the training log show the warning. With L blocks that have experts, k active experts out of E, f
+With L blocks that have experts, k active experts out of E, f
 the share of tokens routed to an expert, and P its mean router probability, the balance losses are:
 
     tokenmill             balance_loss · Σ over blocks of the mean over sequences of (E / k) Σ f P
     router_aux_loss_coef  coefficient · E Σ f P, with f and P pooled over the batch and all blocks
     aux_loss_alpha        as tokenmill (arXiv:2412.19437, equations 17 to 20)
 
-So ``router_aux_loss_coef`` has no exact counterpart in tokenmill. Also, transformers applies it only with
-``output_router_logits``, which published configs leave off. Training therefore reports the published weights,
-but does not adopt them.
+So ``router_aux_loss_coef`` has no exact counterpart in tokenmill, and training takes the nearest value.
 """
 
 import json
@@ -29,9 +27,9 @@ _LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss|^moe_loss_weight$")
 _EXPERTS_KEY = re.compile(r"(num|n|moe_num)(_local|_routed)?_experts")
 """Matches the config keys that hold the number of experts, such as ``num_local_experts``."""
 _USUAL_BALANCE_LOSS = 0.01
-"""The balance loss weight that the warning suggests, as in tokenmill's presets."""
+"""The balance loss weight of a model that publishes none, as in tokenmill's presets."""
 _USUAL_BIAS_RATE = 0.001
-"""The bias update rate that the warning suggests, from DeepSeek-V3 (arXiv:2412.19437, section 4.2)."""
+"""The bias update rate of a model that publishes none, from DeepSeek-V3 (arXiv:2412.19437, section 4.2)."""
 
 
 def read_router_losses(theirs: Mapping[str, Any]) -> dict[str, float] | None:
@@ -60,66 +58,60 @@ def convert_router_loss(key: str, weight: float, model: TransformerConfig) -> tu
     return "balance_loss", weight / num_blocks
 
 
-def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str, ...]:
-    """Return a warning if a model's experts would train without load balancing.
+def find_balancing(model: TransformerConfig) -> dict[str, float]:
+    """Return the ``ExpertsConfig`` options with which a published model is trained further.
 
-    The warning also appears if the model's ``config.json`` has a router loss that the training run does not
-    apply. The result is a tuple of one warning, or an empty tuple.
+    They apply its published router losses. If it has no balance loss, it gets the usual balancing.
+    """
+    experts = model.experts
+    if experts is None or not (model.model_type or experts.published_losses):
+        return {}
+    losses = experts.published_losses or {}
+    options = dict(convert_router_loss(key, weight, model) for key, weight in losses.items())
+    if not _is_unbalanced(model):
+        options.pop("balance_loss", None)
+    elif "balance_loss" not in options:
+        options |= _usual_balancing(experts)
+    return {option: value for option, value in options.items() if not getattr(experts, option)}
+
+
+def describe_unbalanced(model: TransformerConfig, prefix: str = "") -> tuple[str, ...]:
+    """Return a tuple with a warning if a config has turned off the load balancing of a model's experts.
 
     Args:
         model: the model to pretrain.
         prefix: the dotted key of the training job's config, for the suggested fix. Empty if unknown.
     """
-    if model.transformers is not None:
-        return _describe_for_transformers(model.transformers.config)
+    if model.experts is None or not _is_unbalanced(model):
+        return ()
+    fix = _describe_fix(find_balancing(model) or _usual_balancing(model.experts), prefix)
+    return (
+        "the config gives the experts neither a balance loss nor a bias, so their load may become uneven. "
+        f"To change that: {fix} (docs/reference/models.md)",
+    )
+
+
+def _is_unbalanced(model: TransformerConfig) -> bool:
     experts = model.experts
     if experts is None or model.num_dense_layers >= model.num_layers:
-        return ()
-    faults = []
-    fixes = {}
-    is_sparse = experts.num_active < experts.num_experts
-    is_unbalanced = is_sparse and not experts.balance_loss and not experts.bias_rate
-    if is_unbalanced:
-        faults.append(
-            "the experts train with neither a balance loss nor a bias, so a few of them may get all tokens"
-        )
-    for key, weight in (experts.published_losses or {}).items():
-        option, value = convert_router_loss(key, weight, model)
-        if not getattr(experts, option):
-            faults.append(f"the model's published {key} {weight:g} is not applied")
-            fixes[option] = value
-    if is_unbalanced and "balance_loss" not in fixes:
-        fixes |= _usual_balancing(experts)
-    if not faults:
-        return ()
-    return (
-        f"{'; '.join(faults)}. To change that: {_describe_fix(fixes, prefix)} (docs/reference/models.md)",
-    )
+        return False
+    return experts.num_active < experts.num_experts and not experts.balance_loss and not experts.bias_rate
 
 
-def _describe_for_transformers(config: str) -> tuple[str, ...]:
-    """Return the warning for a model that transformers runs, if it has experts or a published router loss."""
-    configs = list(_list_nested(json.loads(config)))
-    expert_counts: list[int] = []
-    loss_weights: dict[str, float] = {}
-    for nested in configs:
-        expert_counts += [
-            value for key, value in nested.items() if _EXPERTS_KEY.fullmatch(key) and isinstance(value, int)
-        ]
-        loss_weights |= read_router_losses(nested) or {}
-    published = ", ".join(f"{key} {weight:g}" for key, weight in loss_weights.items())
-    if not expert_counts and published:  # the model may have experts under a key that ``_EXPERTS_KEY`` misses
-        return (f"transformers runs this model, so the published {published} is not applied",)
-    if max(expert_counts, default=0) <= 1:
-        return ()
-    text = (
-        "transformers runs this model, so its experts train without balancing, and a few of them may get all "
-        "tokens"
-    )
-    if published:
-        text += f"; the published {published} is not applied, since that loss depends on the microbatch"
-    rule = "optimizer.rules: [{names: '[.](gate|router)[.]', frozen: true}]"
-    return (f"{text}. To freeze the routers: {rule}",)
+def has_unbalanced_routers(model: TransformerConfig) -> bool:
+    """Return whether transformers runs a model with experts, for which training has no balance loss."""
+    if model.transformers is None:
+        return False
+    configs = list(_list_nested(json.loads(model.transformers.config)))
+    expert_counts = [
+        value
+        for nested in configs
+        for key, value in nested.items()
+        if _EXPERTS_KEY.fullmatch(key) and isinstance(value, int)
+    ]
+    if not expert_counts:  # the model may have experts under a key that ``_EXPERTS_KEY`` misses
+        return any(map(read_router_losses, configs))
+    return max(expert_counts) > 1
 
 
 def _list_nested(content: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:

@@ -47,7 +47,7 @@ from tokenmill.models.whole.stand_ins import (
     shorten_chunks,
     without_saving,
 )
-from tokenmill.models.whole.tensors import blocks_of, list_places, name_tensors, root_of
+from tokenmill.models.whole.tensors import blocks_of, name_tensors, root_of
 
 __all__: list[str] = []
 
@@ -366,7 +366,7 @@ def _try_cached(config: TransformerConfig, length: int) -> tuple[str, ...]:
         trial.check_state()
     trial.module.train()
     warnings = (*_check_recomputation(config), *_warn_of_unregistered(trial))
-    return (*warnings, *_warn_of_unused(trial), *_warn_of_rounded_buffers(trial), *_warn_of_bfloat16(config))
+    return (*warnings, *_warn_of_unused(trial), *_warn_of_bfloat16(config))
 
 
 def _check_recomputation(config: TransformerConfig) -> tuple[str, ...]:
@@ -446,21 +446,6 @@ def _warn_of_unregistered(trial: ModelTrial) -> Iterator[str]:
         yield (
             f"the tensor {name} is neither a parameter nor a buffer, so it does not move to a GPU with the "
             f"model; write self.register_buffer({name!r}, …, persistent=False)"
-        )
-
-
-def _warn_of_rounded_buffers(trial: ModelTrial) -> Iterator[str]:
-    rounded: dict[str, dict[str, None]] = {}
-    for place in list_places(trial.module):
-        value = place.value
-        if isinstance(value, nn.Parameter) or place.is_exact or not value.is_floating_point():
-            continue
-        if not torch.allclose(value.bfloat16().to(value.dtype), value, rtol=0, atol=0, equal_nan=True):
-            rounded.setdefault(type(place.owner).__name__, {})[place.attribute] = None
-    for owner, names in rounded.items():
-        yield (
-            f"bfloat16, the default on GPUs, rounds the buffer {', '.join(names)} of {owner}; "
-            f"to keep it in float32, add {tuple(names)} to the class attribute `exact` of {owner}"
         )
 
 

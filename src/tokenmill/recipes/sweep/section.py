@@ -47,7 +47,10 @@ class SweepOptions:
     """The keys of the section that are not swept."""
 
     metric: str = ""
-    """The metric that ranks the members, as NAME or JOB:NAME. Empty: ``heldout_loss``, or else ``loss``."""
+    """The metric that ranks the members, as NAME or JOB:NAME.
+
+    Empty: ``heldout_loss``, or else ``loss``. If the losses are not comparable, bits per byte or accuracy.
+    """
     mode: Literal["auto", "min", "max"] = "auto"
     """Whether the lowest or the highest value is the best. auto: decide by the metric's name."""
     max_members: int = 64

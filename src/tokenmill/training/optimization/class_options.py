@@ -18,6 +18,7 @@ __all__ = ["SCHEDULED", "Option", "checked_options", "find_optimizer", "is_optim
 
 SCHEDULED = {"lr": "schedule.peak_learning_rate", "weight_decay": "optimizer.weight_decay"}
 """Constructor arguments that the trainer sets at every step, and the config option for each."""
+_WITH_L2_PENALTY = ("ASGD", "Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "SGD")
 _BASE = "torch.optim.optimizer.Optimizer"
 """Full name of torch's optimizer base class. It is compared by name, so that torch need not be imported."""
 
@@ -45,6 +46,12 @@ def is_optimizer(cls: type[Any]) -> bool:
 def has_modes(cls: type[Any]) -> bool:
     """Return whether a class has ``train()`` and ``eval()``, which switch between two sets of weights."""
     return all(callable(getattr(cls, name, None)) for name in ("train", "eval"))
+
+
+def has_l2_penalty(cls: type[Any], options: Mapping[str, Any]) -> bool:
+    """Return whether a class adds ``weight_decay`` to the gradient, as torch's SGD and Adam do."""
+    torch_bases = [base.__name__ for base in cls.__mro__ if base.__module__.startswith("torch.optim.")]
+    return torch_bases[0] in _WITH_L2_PENALTY and not options.get("decoupled_weight_decay")
 
 
 def find_optimizer(name: str) -> type[Any]:

@@ -2,7 +2,7 @@
 
 ``GuardedOptimizer`` asks the guard for a verdict before each update:
 
-    not finite ──► the step is skipped on all ranks; too many in a row ──► TrainingError
+    not finite ──► the step is skipped on all ranks; too many ──► TrainingError
     outlier    ──► the step is skipped, as by SkipStepAdamW of OLMo-core
     loss spike ──► roll back to the last checkpoint of ``checkpoint_every_steps``, and skip the data since
                    (PaLM, arXiv:2204.02311, section 5.1)
@@ -25,6 +25,8 @@ __all__ = ["INSPECT_DATA", "GuardConfig", "Verdict"]
 Verdict = Literal["take", "skip", "roll_back"]
 INSPECT_DATA = "inspect the data"
 """The last words of a divergence error's fix. Pretraining appends the commands that show the data."""
+_MAX_NON_FINITE_SHARE = 0.02
+"""The share of a run's steps that may be skipped as not finite, unless ``max_skipped_steps`` is more."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +40,8 @@ class GuardConfig:
     max_skipped_steps: int = 5
     """Number of consecutive steps that may be skipped for a non-finite loss or gradient.
 
-    One more fails the run.
+    One more fails the run. In total, this number or 2 % of the steps may be skipped, whichever is more. A run
+    that ends with a model that is not finite fails too, unless this option is above its default.
     """
     outlier_deviations: float = added(0.0)
     """Skip a step whose loss or gradient norm is this many standard deviations above the recent mean.
@@ -61,17 +64,39 @@ class GuardConfig:
         if self.spike_factor != 0:  # 0 turns the check for spikes off
             check_range(self, "spike_factor", above=1)
 
+    @property
+    def may_end_diverged(self) -> bool:
+        """Whether the user accepts a run whose last losses are not finite."""
+        return self.max_skipped_steps > GuardConfig.max_skipped_steps
+
+
+def divergence_error(what: str, *, step: int, got: str, ranks: Sequence[int] = ()) -> DivergenceError:
+    """Return the error for a quantity that is not finite, such as "the loss"."""
+    where = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
+    return DivergenceError(
+        f"{what} is not finite",
+        where=f"step {step}, {where}",
+        names_rank=True,
+        expected="a finite number",
+        got=got,
+        fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
+        f"lengthen the warm-up, or {INSPECT_DATA}",
+    )
+
 
 class Guard:
     """Decides for each step whether to take it, skip it or roll back.
 
     Attributes:
+        num_steps: the length of the run. While it is 0, only consecutive non-finite steps are limited.
         num_skipped: steps skipped so far, over the whole run.
         num_roll_backs: spikes in this attempt.
     """
 
     def __init__(self, config: GuardConfig) -> None:
         self._config = config
+        self.num_steps = 0
+        self._num_non_finite = 0
         self.num_skipped = 0
         self.num_roll_backs = 0
         self._in_a_row = 0  # consecutive steps that were not finite
@@ -110,6 +135,8 @@ class Guard:
             "in_a_row": self._in_a_row,
             "losses": list(self._losses) if self._config.spike_factor else [],
         }
+        if self._num_non_finite:
+            counters["num_non_finite"] = self._num_non_finite
         if self._config.outlier_deviations:
             counters["recent"] = list(self._recent)
         return counters
@@ -118,6 +145,7 @@ class Guard:
         """Load the state that ``counters`` returned."""
         self.num_skipped = int(counters["num_skipped"])
         self._in_a_row = int(counters["in_a_row"])
+        self._num_non_finite = int(counters.get("num_non_finite", 0))
         self._losses.clear()
         self._losses.extend(counters["losses"])
         self._recent.clear()
@@ -143,22 +171,24 @@ class Guard:
         return False
 
     def _skip(self, step: int, loss: float, ranks: Sequence[int]) -> Verdict:
-        """Skip a step that is not finite, or raise DivergenceError after too many in a row."""
+        """Skip a step that is not finite, or raise DivergenceError after too many."""
         self.num_skipped += 1
+        self._num_non_finite += 1
         self._in_a_row += 1
-        if self._in_a_row <= self._config.max_skipped_steps:
+        config = self._config
+        max_total = max(config.max_skipped_steps, _MAX_NON_FINITE_SHARE * self.num_steps)
+        # One bad step may be due to its batch. Two at the end of the run indicate broken weights.
+        ends_diverged = step == self.num_steps and self._in_a_row >= min(2, self.num_steps)
+        if self._in_a_row > config.max_skipped_steps:
+            got = f"{self._in_a_row} such steps in a row"
+        elif self.num_steps and self._num_non_finite > max_total:
+            got = f"{self._num_non_finite} such steps in a run of {self.num_steps}"
+        elif ends_diverged and not config.may_end_diverged:
+            got = f"{self._in_a_row} such steps at the end of the run"
+        else:
             return "skip"
         what = "the gradient" if math.isfinite(loss) else "the loss"
-        where = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
-        raise DivergenceError(
-            f"{what} is not finite",
-            where=f"step {step}, {where}",
-            names_rank=True,
-            expected="a finite number",
-            got=f"{self._in_a_row} such steps in a row",
-            fix="lower the learning rate: --set jobs.JOB.config.schedule.peak_learning_rate=RATE; "
-            f"lengthen the warm-up, or {INSPECT_DATA}",
-        )
+        raise divergence_error(what, step=step, got=got, ranks=ranks)
 
     def _is_spike(self, loss: float) -> bool:
         config = self._config

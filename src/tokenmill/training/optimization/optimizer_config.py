@@ -4,13 +4,18 @@ Pretraining and alignment share these options. Plans read them too, so this modu
 """
 
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from tokenmill.config.values import added, check_range, nearest
 from tokenmill.errors import ConfigError
-from tokenmill.training.optimization.class_options import SCHEDULED, checked_options
+from tokenmill.training.optimization.class_options import (
+    SCHEDULED,
+    checked_options,
+    find_optimizer,
+    has_l2_penalty,
+)
 from tokenmill.training.option_effects import fixed
 from tokenmill.training.schedules.lr import interpolate
 
@@ -116,7 +121,7 @@ class OptimizerConfig:
     """Decoupled weight decay per step, multiplied by the learning rate.
 
     An optimizer class gets it as its argument ``weight_decay``. In torch's SGD and Adam that is an L2
-    penalty, which needs a far smaller value.
+    penalty, so these classes get none unless it is set.
     """
     last_weight_decay: float | None = None
     """Weight decay at the end of the run, reached linearly in consumed tokens; null keeps it constant."""
@@ -136,6 +141,20 @@ class OptimizerConfig:
         """Return the weight decay of the step that ends at ``consumed_tokens``."""
         last = self.weight_decay if self.last_weight_decay is None else self.last_weight_decay
         return interpolate(self.weight_decay, last, total_tokens, consumed_tokens)
+
+    @property
+    def withholds_decay(self) -> bool:
+        """Whether the class in ``kind`` gets no weight decay, since it would misread AdamW's default."""
+        is_default = self.weight_decay == OptimizerConfig.weight_decay and self.last_weight_decay is None
+        return (
+            is_default and "." in self.kind and has_l2_penalty(find_optimizer(self.kind), self.options or {})
+        )
+
+    def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> "OptimizerConfig":
+        """Return a config that applies a ``weight_decay`` in ``written``, even if it equals the default."""
+        if "weight_decay" in written and self.withholds_decay:
+            return replace(self, last_weight_decay=self.weight_decay)
+        return self
 
     def __post_init__(self) -> None:
         check_range(self, "beta1", "beta2", "muon_momentum", at_least=0, below=1)

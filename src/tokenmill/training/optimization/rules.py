@@ -12,9 +12,14 @@ from dataclasses import replace
 
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.huggingface.families import tensor_table
+from tokenmill.models.huggingface.router_losses import has_unbalanced_routers
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.optimization.optimizer_config import VECTORS_DO_NOT_DECAY, ParameterRule
+from tokenmill.training.optimization.optimizer_config import (
+    VECTORS_DO_NOT_DECAY,
+    OptimizerConfig,
+    ParameterRule,
+)
 
 __all__ = ["RuleMatcher"]
 
@@ -25,6 +30,7 @@ _HEAD_NAMES = ("head.weight", "lm_head.weight")
 _SCORE = "score.weight"
 _TOKEN_TABLES = ("embed.weight", "embed.per_layer.embed.weight", "head.weight")
 """The parameters that have a row for each token."""
+_FROZEN_ROUTERS = ParameterRule(names=r"[.](gate|router)[.]", frozen=True, names_of="tokenmill")
 
 
 class RuleMatcher:
@@ -210,6 +216,19 @@ class RuleMatcher:
             ]
             published = [f"{module}.{_PEFT_FACTORS[factor]}.weight" for module in modules]
         return bool(published) and all(rule.fits(published_name, num_dims) for published_name in published)
+
+
+def with_frozen_routers(config: OptimizerConfig, model: TransformerConfig) -> OptimizerConfig:
+    """Freeze the routers of a model whose experts cannot be balanced, unless a rule names them."""
+    if not has_unbalanced_routers(model):
+        return config
+    matcher = RuleMatcher(config.rules, model, takes_published=True)
+    routers = {
+        name: dims for name, dims in _parameter_dims(model).items() if _FROZEN_ROUTERS.fits(name, dims)
+    }
+    if not routers or any(matcher.rule_for(name, dims).names for name, dims in routers.items()):
+        return config
+    return replace(config, rules=(_FROZEN_ROUTERS, *config.rules))
 
 
 def _published_names(model: TransformerConfig) -> dict[str, list[str]]:

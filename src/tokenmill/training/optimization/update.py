@@ -79,6 +79,7 @@ class GuardedOptimizer:
 
     Attributes:
         optimizer: the optimizer that the config names, with its state.
+        guard: judges each step.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class GuardedOptimizer:
         self._chunks = chunks
         self._max_norm = config.max_gradient_norm
         self._everyone = everyone
-        self._guard = Guard(guard)
+        self.guard = Guard(guard)
         self._rules = config.rules
         # The model is needed only to match custom rules, so None means that there are none to assign.
         self._model = None if config.rules == VECTORS_DO_NOT_DECAY else model
@@ -146,7 +147,7 @@ class GuardedOptimizer:
             if name not in self._frozen
         }
         norm = gradient_norm(counted, self._everyone, self._names)
-        verdict = self._guard.judge(step=step, loss=loss, norm=norm, ranks=bad_ranks)
+        verdict = self.guard.judge(step=step, loss=loss, norm=norm, ranks=bad_ranks)
         if verdict == "take":
             gradients = {name: value for buckets in self._chunks for name, value in buckets.gradients.items()}
             scale = clip_scale(norm, self._max_norm)
@@ -229,7 +230,7 @@ class GuardedOptimizer:
 
     def counters(self) -> dict[str, Any]:
         """Return the optimizer's and the guard's non-tensor state, for a checkpoint."""
-        counters = {"num_updates": self.optimizer.num_updates, "guard": self._guard.counters()}
+        counters = {"num_updates": self.optimizer.num_updates, "guard": self.guard.counters()}
         if self._model is not None and self._has_current_rules:
             return counters | CURRENT_RULES
         return counters
@@ -237,7 +238,7 @@ class GuardedOptimizer:
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Load the state that ``counters`` returned."""
         self.optimizer.num_updates = int(counters["num_updates"])
-        self._guard.restore(counters["guard"])
+        self.guard.restore(counters["guard"])
         self._has_current_rules = bool(counters.get(_RULES_KEY))
 
 

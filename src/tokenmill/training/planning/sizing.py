@@ -258,6 +258,9 @@ def _drop_unsuited(chosen: Mapping[str, Any], config: TrainerConfig) -> Mapping[
     The file's model does not apply if the user gave one. A custom module takes the file's sizes, but
     initializes its own weights.
     """
+    if config.optimizer.withholds_decay and "optimizer" in chosen:  # the chosen decay is AdamW's too
+        optimizer = {key: value for key, value in chosen["optimizer"].items() if "weight_decay" not in key}
+        chosen = {**chosen, "optimizer": optimizer}
     has_own_sizes = not is_open(config, "preset") or config.model is not None
     has_custom_module = bool((config.model_changes or {}).get("module"))
     if not (has_own_sizes or has_custom_module):
