@@ -51,6 +51,7 @@ _COMMIT = "commit "
 Its size would not do as a version: a fetch changes the size, and switching branches does not.
 """
 _HUB_REMOTE = lazy_pattern(rb"url = \S*(huggingface\.co|hf\.co)[:/]datasets/")
+_MAX_SCRIPTS = 20  # loose files next to checkouts, such as download scripts and logs
 _MAX_SHOWN = 3
 _log = logging.getLogger("tokenmill.driver")
 
@@ -88,7 +89,8 @@ def list_repositories(location: str) -> list[FileInfo]:
 def _check_strays(location: str, entries: list[str], strays: list[str]) -> None:
     """Refuse a folder that is mostly loose files, since it is probably a project. Warn of a few strays."""
     shown = ", ".join(strays[:_MAX_SHOWN])
-    if len(strays) > len(entries) and not any(map(is_checkout, entries)):
+    may_be_scripts = len(strays) <= _MAX_SCRIPTS and any(map(is_checkout, entries))
+    if len(strays) > len(entries) and not may_be_scripts:
         raise InputError(
             "most files of the folder are outside any repository or archive, and would be left out",
             where=location,

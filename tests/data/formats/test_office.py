@@ -19,7 +19,7 @@ from tools.lib.office_files import (
     pack,
 )
 
-from tokenmill.data.extraction.office.mail import read_msg
+from tokenmill.data.extraction.office.mail import read_eml, read_msg
 from tokenmill.data.formats.office import (
     UnreadableDocumentError,
     office_worker,
@@ -302,3 +302,9 @@ def test_large_outlook_msg_file_is_read_completely():
 def test_greek_letter_from_the_font_symbol_is_in_the_text(read):
     data = build_docx(PARAGRAPH % b'5 </w:t><w:sym w:font="Symbol" w:char="F06D"/><w:t>g')
     assert read(read_office, data, Account()) == ["5 μg"]
+
+
+def test_headers_after_a_malformed_line_of_a_forwarded_message_are_left_out():
+    forwarded = b"Subject: Pears\nbad line\nTo: ann@a.test\nMIME-Version: 1.0\n\nThey are ripe."
+    parts = read_eml(b"Content-Type: message/rfc822\n\n" + forwarded)
+    assert [part for part in parts if part] == ["Pears", "They are ripe."]

@@ -121,6 +121,22 @@ def _repair_headers(data: bytes) -> tuple[bytes, bool]:
     return b"".join(lines) + data[len(head) :], has_bad_lines
 
 
+def _repair_forwarded(message: Message) -> Message:
+    """Parse an embedded message again if a malformed line has made the rest of its headers its body."""
+    is_cut = any(
+        isinstance(defect, email.errors.MissingHeaderBodySeparatorDefect) for defect in message.defects
+    )
+    if not is_cut or message.is_multipart():
+        return message
+    head = "".join(f"{name}: {value}\n" for name, value in message.raw_items())
+    del message["content-transfer-encoding"]  # so that the rest is returned as it is stored
+    rest: Any = message.get_payload(decode=True)
+    data, has_bad_lines = _repair_headers(head.encode(errors="surrogateescape") + rest)
+    if not has_bad_lines:  # the rest is the body, which only lacks the blank line above it
+        data = head.encode(errors="surrogateescape") + b"\n" + rest
+    return email.message_from_bytes(data, policy=_Policy())
+
+
 def _decode_header(value: str) -> str:
     """Decode the encoded words (RFC 2047) in a header's value."""
     return str(email.policy.default.header_fetch_parse("subject", value))
@@ -141,6 +157,8 @@ def _read_part(part: Message) -> Iterator[str | Attachment]:
     is_base64 = part.get("content-transfer-encoding", "").strip().lower() == "base64"
     if content_type == "message/rfc822" and is_base64 and not payload[0].keys():
         payload = [email.message_from_bytes(_decode_base64(payload[0].get_payload()), policy=_Policy())]
+    if content_type == "message/rfc822":
+        payload = [_repair_forwarded(message) for message in payload]
     if any(isinstance(defect, email.errors.InvalidBase64LengthDefect) for defect in part.defects):
         payload = _decode_base64(payload.decode("latin-1"))
     if part.is_multipart():
