@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from packaging.requirements import Requirement
@@ -209,13 +210,12 @@ def test_datatrove_completions_are_refused_after_the_input_of_a_later_executor_h
 
 
 def test_remote_files_of_a_datatrove_reader_are_compared(tmp_path):
-    from datatrove.executor import LocalPipelineExecutor
     from datatrove.pipeline.readers import JsonlReader
 
     from tokenmill.datatrove.read_files import list_read_files
 
     reader = JsonlReader(f"memory://{tmp_path}", glob_pattern=".jsonl")
-    executor = LocalPipelineExecutor([reader], logging_dir="logs")
+    executor = SimpleNamespace(pipeline=[reader], logging_dir=None)  # a real one would set variables
 
     def list_files_after_adding(name):
         reader.data_folder.pipe_file(name, b"{}")
