@@ -15,7 +15,13 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import mixtures
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.training.mixing import design, fit, swarm
-from tokenmill.training.mixing.regression import MixingLaw, fit_mixing_law, propose_weights, sample_weights
+from tokenmill.training.mixing.regression import (
+    MixingLaw,
+    capped,
+    fit_mixing_law,
+    propose_weights,
+    sample_weights,
+)
 from tokenmill.training.mixture_weights import weighted
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -108,7 +114,11 @@ def test_mixture_fit_warns_about_diverged_runs_and_poor_fits(tmp_path, shards):
     def noise(weights):
         return None if weights[2] > 0.7 else {name: chance.gauss(4, 0.1) for name in LAWS}
 
-    diverged, *poor = read(fitted(tmp_path, shards, noise), "fit")["warnings"]
+    task = fitted(tmp_path, shards, noise)
+    check = read(task, "design")
+    sizes, caps = (np.array(list(check[key].values()), float) for key in ("sources", "caps"))
+    assert list(read(task, "weights")["weights"].values()) == pytest.approx(capped(sizes, caps), abs=1e-3)
+    diverged, *poor = read(task, "fit")["warnings"]
     assert "diverged" in diverged
     assert ["is poor" in text for text in poor] == [True, True]
     with pytest.raises(InputError, match="too few runs have a result"):

@@ -66,7 +66,7 @@ class _Copy:
     lines: Mapping[str, list[list[float]]] = field(default_factory=dict)
     """The [step, value] points of each metric that may be plotted. Empty if the job has not started."""
     loss_scale: Mapping[str, str] = field(default_factory=dict)
-    """What is known to set the scale of the job's loss: its tokenizer, and DPO's ``beta`` and ``loss``."""
+    """The known values that scale the job's loss: its tokenizer, and DPO's ``beta`` and ``loss``."""
 
 
 def summarise_sweep(run_url: str, states: Mapping[str, str]) -> dict[str, Any] | None:

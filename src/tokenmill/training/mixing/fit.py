@@ -60,7 +60,7 @@ def run(config: MixtureFitConfig, task: Task) -> None:
 
     The proposal minimises the mean predicted loss, with a pull towards shares that are proportional to the
     sources' sizes. No source gets a weight that would exceed ``max_epochs``. The job runs as one shard
-    (``mode: whole``).
+    (``mode: whole``). If no fit has a positive R² on held-out runs, it proposes the proportional shares.
 
     Raises:
         InputError: too few runs have a result.
@@ -76,17 +76,23 @@ def run(config: MixtureFitConfig, task: Task) -> None:
     laws = {name: fit_mixing_law(weights, losses[name]) for name in targets}
     predicted = {name: cross_validate(weights, losses[name]) for name in targets}
 
-    # Propose weights, and two baselines to compare them with.
+    errors = {name: _errors(losses[name], predicted[name]) for name in targets}
+
+    # Propose weights, and two baselines to compare them with. Laws that predict no better than the mean loss
+    # give no reason to leave the natural shares.
     sizes = np.array([design["sources"][name] for name in sources], float)
     caps = np.array([design["caps"][name] for name in sources], float)
+    if any(error["r2"] > 0 for error in errors.values()):
+        proposal = propose_weights(list(laws.values()), sizes / sizes.sum(), caps, config.kl_weight)
+    else:
+        proposal = capped(sizes, caps)
     candidates = {
-        "fitted": propose_weights(list(laws.values()), sizes / sizes.sum(), caps, config.kl_weight),
+        "fitted": proposal,
         "natural": sizes / sizes.sum(),
         "equal": capped(np.ones(len(sources)), caps),
     }
     mixtures = {label: named_weights(sources, shares) for label, shares in candidates.items()}
 
-    errors = {name: _errors(losses[name], predicted[name]) for name in targets}
     warnings = list(_warnings(design, len(runs), errors))
     _report_weights(task, design, mixtures)
     _report_fit(task, losses, predicted, errors, warnings, design.get("unit", DEFAULT_UNIT))
