@@ -89,8 +89,8 @@ class ScriptTest:
             )
         # Other weights are no reason to refuse, since they are usually the script's input.
         named = self._search.select_named_weights(files_before)
-        weights = dict.fromkeys([*named, *self._search.select_checkpoints(sorted(files_before))])
-        backup = WeightsBackup(self._config.working_dir, weights, folder)
+        protected = dict.fromkeys([*named, *self._search.select_checkpoints(sorted(files_before))])
+        backup = WeightsBackup(self._config.working_dir, protected, folder)
         if uncopied := [path for path in named if path in backup.uncopied]:
             self._announce(f"these weights get no backup, since they are too large: {_name_files(uncopied)}")
         folders_before = self._search.list_folders()
