@@ -39,9 +39,10 @@ def _list_imports(files: Iterable[str]) -> list[str]:
     modules = []
     for path in files:
         with contextlib.suppress(OSError):
-            if os.path.getsize(path) <= MAX_DATA_BYTES:  # a larger file is a compiled program
-                for source, names in _IMPORT.findall(Path(path).read_bytes()):
-                    modules += (source or names).decode().replace(",", " ").split()
+            if os.path.getsize(path) > MAX_DATA_BYTES:  # a larger file is a compiled program
+                continue
+            for source, names in _IMPORT.findall(Path(path).read_bytes()):
+                modules += (source or names).decode().replace(",", " ").split()
     return modules
 
 

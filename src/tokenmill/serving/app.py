@@ -30,7 +30,7 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 
 def check_address(host: str, key: str) -> None:
-    """Require an API key unless the server listens on loopback only, and can tell who connects.
+    """Require an API key unless the server listens on loopback only, and can identify who connects.
 
     Raises:
         ConfigError: there is no key, and other accounts could use the server.
@@ -45,7 +45,7 @@ def check_address(host: str, key: str) -> None:
         )
     if not key and not can_identify_peers():
         raise ConfigError(
-            "a server needs an API key on this system, which cannot tell your requests from other accounts'",
+            "a server needs an API key on this system, which cannot identify the account of a request",
             fix="--api-key-file FILE, which is created if it does not exist",
         )
 

@@ -32,7 +32,7 @@ _OPERAND_BYTES = (1, 1, 2, 4, 2, 2, 0, 3)
 """The size of a property's value, by the top three bits of its code. 0 means that a byte gives the size."""
 
 
-class Run(NamedTuple):
+class TextRun(NamedTuple):
     """A run of formatted characters, with its byte offsets in the stream WordDocument."""
 
     start: int
@@ -69,7 +69,7 @@ def _has_revision_authors(document: bytes, table: bytes) -> bool:
     return bool(num_bytes and struct.unpack_from("<H", table, start + 2)[0] > 1)
 
 
-def list_runs(document: bytes, table: bytes) -> Iterator[Run]:
+def list_runs(document: bytes, table: bytes) -> Iterator[TextRun]:
     """Yield each run of formatted characters."""
     # The list has the N + 1 borders of the pages' texts, and then the numbers of the N pages.
     start, num_bytes = struct.unpack_from("<II", document, _PAGE_LIST_OFFSET)
@@ -85,7 +85,7 @@ def list_runs(document: bytes, table: bytes) -> Iterator[Run]:
         for index, half_offset in enumerate(page[4 * (num_runs + 1) :][:num_runs]):
             if half_offset:
                 run_start, run_end = struct.unpack_from("<II", page, 4 * index)
-                yield Run(run_start, run_end, page[2 * half_offset + 1 :][: page[2 * half_offset]])
+                yield TextRun(run_start, run_end, page[2 * half_offset + 1 :][: page[2 * half_offset]])
 
 
 def _marks_deletion(properties: bytes) -> bool:

@@ -74,12 +74,11 @@ def _compare_lists(
 def _list_filter_options(jobs: Iterable[Job]) -> dict[tuple[str, str], tuple[str, Any]]:
     """Return the job's name and the value of each filter option that is set, by block kind and option."""
     options = {}
-    for job in jobs:
-        if job.kind.role != "pipeline":
-            continue
-        for block in job.config["blocks"]:
-            for option in _FILTER_OPTIONS.get(block.get("kind"), ()):
-                if value := block.get(option):
-                    plain_value = value if isinstance(value, str) else list(value)
-                    options[block["kind"], option] = (job.name, plain_value)
+    pipelines = [job for job in jobs if job.kind.role == "pipeline"]
+    blocks = [(job.name, block) for job in pipelines for block in job.config["blocks"]]
+    for job_name, block in blocks:
+        for option in _FILTER_OPTIONS.get(block.get("kind"), ()):
+            if value := block.get(option):
+                plain_value = value if isinstance(value, str) else list(value)
+                options[block["kind"], option] = (job_name, plain_value)
     return options

@@ -4,6 +4,9 @@ A block ``language`` that only annotates works without its model. But the block 
 of telephone numbers by the language, so an offline node would leave other numbers than an online one.
 """
 
+from collections.abc import Mapping
+from typing import Any
+
 from tokenmill.errors import InputError, StorageError
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -25,10 +28,15 @@ def require_language_model(recipe: Recipe) -> None:
             if block.get("kind") == "language":
                 is_optional = not block.get("model_path") and not block.get("languages")
                 model_setting = f"jobs.{job.name}.config.blocks.language.model_path" if is_optional else ""
-            elif block.get("kind") == "pii" and model_setting:
-                finds_national_numbers = block.get("phones") and block.get("version", 1) >= 3
-                if finds_national_numbers and not block.get("phone_regions"):
-                    _obtain_model(model_setting, f"jobs.{job.name}.config.blocks.pii.phone_regions")
+            elif model_setting and _needs_language(block):
+                _obtain_model(model_setting, f"jobs.{job.name}.config.blocks.pii.phone_regions")
+
+
+def _needs_language(block: Mapping[str, Any]) -> bool:
+    """Return whether a block chooses the regions of telephone numbers by a document's language."""
+    if block.get("kind") != "pii" or block.get("phone_regions"):
+        return False
+    return bool(block.get("phones")) and block.get("version", 1) >= 3
 
 
 def _obtain_model(model_setting: str, regions_setting: str) -> None:
