@@ -19,6 +19,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
+from tokenmill.base.imports import list_imports, parse_nodes
+
 __all__ = ["MAIN", "class_digests", "main_digest", "module_digests"]
 
 MAIN = "__main__"
@@ -57,10 +59,10 @@ def module_digests(cls: type) -> dict[str, str]:
         # A module from a run's frozen code runs the file at its loader's path, not the original.
         file = getattr(spec.loader, "path", None) or spec.origin or ""
         # A module without a readable file cannot be compared, and a compiled one has no import statements.
-        with contextlib.suppress(OSError, SyntaxError, ValueError):
+        with contextlib.suppress(OSError):
             source = Path(file).read_bytes()
             digests[name] = hashlib.sha256(source).hexdigest()
-            pending_modules += _list_imports(ast.parse(source), spec.parent or "", packages)
+            pending_modules += _list_imported_modules(source, spec.parent or "", packages)
     return dict(sorted(digests.items()))
 
 
@@ -84,22 +86,19 @@ def _find_module(name: str) -> ModuleSpec | None:
         return None
 
 
-def _list_imports(tree: ast.Module, parent: str, packages: set[str]) -> Iterator[str]:
+def _list_imported_modules(source: bytes, parent: str, packages: set[str]) -> Iterator[str]:
     """Yield the modules that a module of the package ``parent`` imports, at least those of ``packages``."""
-    for node in ast.walk(tree):
+    for node in parse_nodes(source):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            yield from list_imports(node, parent)
         if not isinstance(node, ast.ImportFrom) or node.level > len(parent.split(".") if parent else ()):
             continue
-        source = importlib.util.resolve_name("." * node.level + (node.module or ""), parent)
-        spec = _find_module(source) if source.partition(".")[0] in packages else None
-        if spec is None:
-            continue
         # In ``from package import name``, the name is either a submodule or defined by the package.
-        for alias in node.names:
-            submodule = f"{source}.{alias.name}"
-            is_submodule = spec.submodule_search_locations is not None and _find_module(submodule)
-            yield submodule if is_submodule else source
+        for name in list_imports(node, parent):
+            owner = name.rpartition(".")[0]
+            if spec := _find_module(owner) if owner.partition(".")[0] in packages else None:
+                is_submodule = spec.submodule_search_locations is not None and _find_module(name)
+                yield name if is_submodule else owner
 
 
 def main_digest(value: object) -> str:

@@ -10,11 +10,11 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from tokenmill.base.imports import list_imports, parse_nodes
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 
 __all__: list[str] = []
 
-_IMPORT = re.compile(rb"^[ \t]*(?:from[ \t]+(\w+)|import[ \t]+([\w., ]+))", re.MULTILINE)
 _PACKAGE_NAME = re.compile(r"[\w.-]+")
 
 
@@ -23,7 +23,7 @@ def find_used_packages(modules: Iterable[str], files: Iterable[str]) -> set[str]
 
     The names are spelled as in ``installed_versions``.
     """
-    top_modules = {module.partition(".")[0] for module in (*modules, *_list_imports(files))}
+    top_modules = {module.partition(".")[0] for module in (*modules, *_read_imports(files))}
     packages_by_module = importlib.metadata.packages_distributions()
     pending = [package for module in top_modules for package in packages_by_module.get(module, ())]
     used = set()
@@ -35,14 +35,17 @@ def find_used_packages(modules: Iterable[str], files: Iterable[str]) -> set[str]
     return used
 
 
-def _list_imports(files: Iterable[str]) -> list[str]:
+def _read_imports(files: Iterable[str]) -> list[str]:
     modules = []
     for path in files:
         with contextlib.suppress(OSError):
             if os.path.getsize(path) > MAX_DATA_BYTES:  # a larger file is a compiled program
                 continue
-            for source, names in _IMPORT.findall(Path(path).read_bytes()):
-                modules += (source or names).decode().replace(",", " ").split()
+            source = Path(path).read_bytes()
+            # A shell script may hold lines of Python.
+            lines = (line.strip() for line in source.splitlines() if b"import " in line)
+            nodes = parse_nodes(source) or [node for line in lines for node in parse_nodes(line)]
+            modules += [name for node in nodes for name in list_imports(node, package="")]
     return modules
 
 

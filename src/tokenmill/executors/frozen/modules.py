@@ -17,13 +17,13 @@ import importlib.util
 import os
 import re
 import sys
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from typing import Any
 
 from tokenmill.base.code_digests import MAIN, main_digest
+from tokenmill.base.imports import list_imports, parse_nodes
 from tokenmill.config.allowed_code import is_among
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, SourceFile, is_private, read_source
 from tokenmill.executors.frozen.scripts import find_main_modules
@@ -427,35 +427,12 @@ def _files_along(place: str, top: str, parts: Sequence[str]) -> list[tuple[str, 
 @functools.lru_cache(maxsize=256)  # a plan follows the same modules for every job
 def _names_in(source: bytes, package: str) -> tuple[tuple[str, ...], frozenset[str]]:
     """Return the dotted names that a source imports, and its string literals."""
-    nodes = _parse(source)
+    nodes = parse_nodes(source)
     texts = frozenset(
         node.value for node in nodes if isinstance(node, ast.Constant) and type(node.value) is str
     )
-    imports = [name for node in nodes for name in _imports(node, package)]
+    imports = [name for node in nodes for name in list_imports(node, package)]
     return tuple(imports), texts
-
-
-def _parse(source: bytes) -> list[ast.AST]:
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            return list(ast.walk(ast.parse(source)))
-    except (SyntaxError, ValueError):  # the task that imports it reports the line
-        return []
-
-
-def _imports(node: ast.AST, package: str) -> list[str]:
-    """Return the dotted names of an import statement, or of a call that imports a literal name."""
-    if isinstance(node, ast.Import):
-        return [alias.name for alias in node.names]
-    if isinstance(node, ast.ImportFrom):
-        # In a relative import, one dot is the package itself, and each further dot goes up one level.
-        package_parts = package.split(".")
-        base = package_parts[: len(package_parts) + 1 - node.level] if node.level else []
-        return [".".join([*base, *filter(None, [node.module]), alias.name]) for alias in node.names]
-    if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant):
-        function = getattr(node.func, "attr", "") or getattr(node.func, "id", "")
-        return [str(node.args[0].value)] if function in ("import_module", "__import__") else []
-    return []
 
 
 def _named_files(module: SourceFile, texts: Iterable[str]) -> list[str]:
