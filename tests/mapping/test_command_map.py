@@ -109,6 +109,21 @@ def test_map_command_runs_only_the_items_whose_folder_has_other_content():
     assert Path("calls").read_text().split() == list("aba")
 
 
+def test_map_command_follows_the_hidden_files_and_linked_folders_of_an_item():
+    for folder in ("a", "other"):
+        Path(folder).mkdir()
+    Path("a/link").symlink_to("../other")
+    Path("a/up").symlink_to("..")
+    Path("a/.meta").write_text("1")
+    Path("other/part").write_text("2")
+    words = ("cd {}; cat .meta link/part; touch .lock", "a")
+    assert run_map(*words).stdout == "12"
+    Path("a/.meta").write_text("3")
+    assert run_map(*words).stdout == "32"
+    Path("other/part").write_text("4")
+    assert run_map(*words).stdout == "34"
+
+
 def test_map_command_is_refused_if_a_folder_changes_that_all_items_read():
     words = ("grep -rh {} corpus; touch {}; mv {} out", "a", "b")
     Path("out").mkdir()
@@ -130,6 +145,8 @@ def test_map_command_is_refused_if_a_large_folder_changes_or_an_output_is_delete
     words = ("grep -rl new corpus >{}.found; cp {}.found out", "a")
     run_map(*words)
     Path("out/notes").write_text("an output folder may change")
+    Path("corpus/7").chmod(0o600)
+    run_map(*words)
     Path("a.found").unlink()
     assert "the output 'a.found' was deleted" in run_map(*words, code=1).stderr
     Path("corpus/7").write_text("new")
@@ -181,7 +198,7 @@ def test_large_file_with_another_time_is_neither_the_same_nor_changed(monkeypatc
     monkeypatch.setattr(item_files, "MAX_HASHED_BYTES", 0)
     Path("a").write_text("1")
     watch = item_files.FileWatch(item_files.ItemPaths(["a"]), item_files.FolderVersions("run"))
-    [version], _ = item_files.split_result(watch.attach_versions(b""))
+    [version], _ = item_files.split_result(item_files.attach_versions(watch.list_versions(), b""))
     os.chmod("a", 0o600)
     assert version.compare() == "same"
     os.utime("a", (1, 1))

@@ -258,6 +258,24 @@ def test_map_refuses_old_results_after_an_edit_of_a_file_that_the_function_names
 
 
 @pytest.mark.not_quick
+def test_map_refuses_old_results_after_an_edit_of_a_file_whose_path_the_function_computes():
+    def read(number):
+        cache = Path(f"{len('cache')}.cache")
+        cache.write_text(cache.read_text() + "x" if cache.exists() else "")
+        return Path(f"{number}.txt").read_text()
+
+    Path("1.txt").write_text("a")
+    Path("2.txt").write_text("b")
+    assert run_map(read, [1, 2]) == ["a", "b"]
+    Path("1.txt").touch()
+    assert run_map(read, [1, 2]) == ["a", "b"]
+    Path("2.txt").write_text("c")
+    with pytest.raises(InputChangedError, match=r"'2\.txt' has changed"):
+        run_map(read, [1, 2])
+    assert run_map(read, [1, 2], use_new_inputs=True) == ["a", "c"]
+
+
+@pytest.mark.not_quick
 def test_map_refuses_old_results_after_an_older_file_was_moved_over_a_named_one(monkeypatch):
     Path("map_moved_file.py").write_text(
         "import pathlib\ndef read(_): return pathlib.Path('../settings.json').read_text()\n"
@@ -463,6 +481,9 @@ def test_map_stores_the_named_variables_that_slurm_tasks_would_not_inherit(tmp_p
 
     tokenmill.map(work, [1], site="site.yaml", dry_run=True)
     assert "stores the value of $LEVEL, $MODE\n" in capsys.readouterr().err
+    monkeypatch.setenv("MY_API_KEY", "0123456789")
+    with pytest.raises(ConfigError, match="MY_API_KEY, which tasks would not get"):
+        tokenmill.map(lambda _: os.getenv("MY_API_KEY"), [1], site="site.yaml", dry_run=True)
 
 
 @pytest.mark.not_quick

@@ -7,6 +7,7 @@
     a file that the item has changed, or that all items read       refused
     a file that the item has created was deleted                   refused
     the surroundings of the function (``mapping.surroundings``)    refused
+    another file that the function has opened for reading          refused
 
 A folder that an item or its command names counts as one file.
 
@@ -115,6 +116,7 @@ def follow_changes(call: MapCall, record: SurroundingsRecord, options: ChangeOpt
     )
     other_changes += record.list_package_changes(call.surroundings, results.job_digests, call.find_packages)
     other_changes += results.list_unwatched_changes()
+    other_changes += results.list_opened_changes()
     files = results.compare_files()
     if options.keeps_old:
         if kept := [*other_changes, *files.certain.values(), *files.doubtful.values()]:
@@ -228,6 +230,17 @@ class _Results:
         ]
         return [f"{path!r} has changed" for path in list_changed_paths(paths, periods, call.run_url)]
 
+    def list_opened_changes(self) -> list[str]:
+        """Describe the changes of the files that the function has read, and that no item has written.
+
+        They concern all items, since a process may read a file once and keep its content.
+        """
+        versions = {version for versions in self.versions.values() for version in versions}
+        written = {version.path for version in versions if version.use != "read"}
+        inputs = (version for version in versions if version.is_opened and version.path not in written)
+        changed = {version.path for version in inputs if version.compare() in ("changed", "unknown")}
+        return [f"the file {path!r} has changed" for path in sorted(changed)]
+
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]
     ) -> Sequence[FileVersion]:
@@ -249,7 +262,12 @@ class _Results:
 
     def compare_files(self) -> _FileChanges:
         """Compare the files of the finished items with their versions."""
-        all_versions = [(index, version) for index, versions in self.versions.items() for version in versions]
+        all_versions = [
+            (index, version)
+            for index, versions in self.versions.items()
+            for version in versions
+            if not version.is_opened
+        ]
         written = (version for _, version in all_versions if version.use != "read")
         num_writers = Counter(version.path for version in written if version.ctime_ns or version.folder)
         num_users = Counter(version.path for _, version in all_versions if version.folder)

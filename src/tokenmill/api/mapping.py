@@ -440,11 +440,13 @@ def _find_variables(
     unexported = sorted(find_unexported(site, set(values))) if executor.queues else []
     secrets = [name for name in unexported if secret_values({name: values[name]})]
     if secrets:
-        print_warning(
-            f"warning: your code reads ${', $'.join(secrets)}, but the run stores no secret. "
-            "If tasks need it, add it to `secrets` in the site's file"
+        raise ConfigError(
+            f"your code reads ${', $'.join(secrets)}, which tasks would not get: a run stores no secret",
+            where="tokenmill.map",
+            fix="add it to `secrets` or `environment` in the site's file; if tasks do not need this value, "
+            f"run `unset {' '.join(secrets)}`",
         )
-    passed = {name: values[name] for name in unexported if name not in secrets}
+    passed = {name: values[name] for name in unexported}
     if passed:
         print_note(f"the run stores the value of ${', $'.join(passed)}")
     values |= {name: value for name, value in predict_variables(site.variables).items() if name in names}

@@ -27,7 +27,8 @@ from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.base import system
 from tokenmill.base.environment import set_variables, variables
 from tokenmill.errors import ItemError
-from tokenmill.mapping.item_files import FileWatch, FolderVersions, list_item_paths
+from tokenmill.mapping.item_files import FileWatch, FolderVersions, attach_versions, list_item_paths
+from tokenmill.mapping.opened_files import OpenedFiles
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch
 from tokenmill.mapping.submitit.items import ItemJobs
@@ -90,7 +91,12 @@ def serve(
 
 def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) -> None:
     """Load the function, then call it for the items of each batch and send their outcomes."""
-    function, codec = _load(pickle.load(requests))  # noqa: S301 - the run is trusted
+    setup: ChildSetup = pickle.load(requests)  # noqa: S301 - the run is trusted
+    opened = OpenedFiles(setup.run_url, setup.working_dir)
+    opened.start()  # the user's modules may read files when they are imported
+    function, codec = _load(setup)
+    if hasattr(type(function), "list_item_paths"):  # a ``ShellCommand``, whose program opens the files
+        opened.stop()
     working_dir = os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
     jobs = ItemJobs(function, codec, current_run_url(), list_stop_signals())
     folders = FolderVersions(current_run_url())
@@ -104,8 +110,11 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
             record = _call(jobs.enter(name, position), items[position], position, codec)
             # Undo any chdir, so that an item's working folder does not depend on the items before it.
             os.fchdir(working_dir)
-            if files and record.kind == RecordKind.RESULT:
-                record = record._replace(data=files.attach_versions(record.data))
+            if record.kind == RecordKind.RESULT:
+                with opened.pause():
+                    versions = files.list_versions() if files else []
+                    versions += opened.take_versions(versions)
+                record = record._replace(data=attach_versions(versions, record.data))
             signals, should_end = watch.take()
             if signals:
                 _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))

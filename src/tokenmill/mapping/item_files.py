@@ -64,6 +64,15 @@ class FileVersion(NamedTuple):
     is_shared: bool = False
     folder: Sequence[str] = ()
     """For a folder, the ``FilesFingerprint`` of its files."""
+    is_opened: bool = False
+    """Whether the file is known only because the function has opened it (see ``opened_files``)."""
+
+    def with_checksum(self) -> "FileVersion":
+        """Return the version with the file's checksum, unless the file is large or has changed since."""
+        if self.num_bytes > MAX_HASHED_BYTES:
+            return self
+        stamp = _Stamp(self.num_bytes, self.mtime_ns, self.ctime_ns)
+        return self._replace(sha256=_hash_file(os.path.abspath(self.path), stamp))
 
     def compare(self) -> Comparison:
         """Compare the file's current content with this version, as far as that is possible."""
@@ -156,7 +165,8 @@ class FolderVersions:
             before = self._before[path]
             after = list_folder(path)
             version = FileVersion(path, num_bytes=0, mtime_ns=0)
-            if after.compare(before.take_fingerprint(with_content=False)) != "same":
+            # A hidden lock or cache that the item has written does not make its input an output.
+            if after.describe_visible() != before.describe_visible():
                 version = version._replace(use="changed" if before.statuses else "created")
             fingerprint = after.take_fingerprint(with_content=version.use != "created")
             self._versions[path] = version._replace(folder=fingerprint)
@@ -188,11 +198,6 @@ class FileWatch:
         own_folders = [path for path, status in statuses.items() if status and stat.S_ISDIR(status.st_mode)]
         self._folder_paths = folders.watch([*own_folders, *filter(folders.is_shared_input, self._shared)])
 
-    def attach_versions(self, result: bytes) -> bytes:
-        """Return the pickle of the item's result, preceded by the versions of its files if it has any."""
-        versions = self.list_versions()
-        return b"%b%b\n%b" % (_MARK, json.dumps(versions).encode(), result) if versions else result
-
     def list_versions(self) -> list[FileVersion]:
         """Return the versions of the files and folders, after the item has run."""
         files = [version for path in self._before if (version := self._read_version(path))]
@@ -210,9 +215,12 @@ class FileWatch:
         if (before.num_bytes, before.mtime_ns) != (after.num_bytes, after.mtime_ns):
             version = version._replace(use="changed")
         is_shared_output = version.is_shared and version.use == "changed"
-        if is_shared_output or after.num_bytes > MAX_HASHED_BYTES:
-            return version
-        return version._replace(sha256=_hash_file(os.path.abspath(path), after))
+        return version if is_shared_output else version.with_checksum()
+
+
+def attach_versions(versions: Sequence[FileVersion], result: bytes) -> bytes:
+    """Return the pickle of an item's result, preceded by the versions of its files if it has any."""
+    return b"%b%b\n%b" % (_MARK, json.dumps(versions).encode(), result) if versions else result
 
 
 def split_result(data: bytes) -> tuple[list[FileVersion], bytes]:

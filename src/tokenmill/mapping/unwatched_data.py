@@ -7,9 +7,10 @@ node. So the command that would reuse a result compares the times of such data w
 import os
 import stat
 from collections.abc import Iterable, Sequence
+from pathlib import PurePath
 
 from tokenmill.mapping.item_files import NODE_FOLDERS, holds_any, is_system_file
-from tokenmill.storage.fingerprints import has_few_files, list_folder
+from tokenmill.storage.fingerprints import has_few_files, is_hidden, list_folder
 
 __all__: list[str] = []
 
@@ -20,14 +21,7 @@ def list_changed_paths(paths: Iterable[str], periods: Sequence[Sequence[float]],
     ``periods`` has the Unix times at which each job with results began and ended. A path that was written
     during one of them is an output.
     """
-    changed = []
-    for path in paths:
-        statuses = _read_statuses(path) if _is_unwatched(path, run_url) else []
-        is_output = any(start < status.st_mtime <= end for start, end in periods for status in statuses)
-        first_end = min(end for _, end in periods)
-        if not is_output and any(status.st_ctime > first_end for status in statuses):
-            changed.append(path)
-    return changed
+    return [path for path in paths if _is_unwatched(path, run_url) and _has_changed(path, periods)]
 
 
 def _is_unwatched(path: str, run_url: str) -> bool:
@@ -40,10 +34,16 @@ def _is_unwatched(path: str, run_url: str) -> bool:
     return path.startswith(NODE_FOLDERS) or not has_few_files(path)
 
 
-def _read_statuses(path: str) -> list[os.stat_result]:
-    """Return the status of a file, or those of a folder's files and of the folders that hold them."""
-    if not os.path.isdir(path):
-        return [os.stat(path)]
-    files = list_folder(path).statuses
-    folders = {os.path.join(path, os.path.dirname(name)) for name in files}
-    return [*files.values(), *map(os.stat, folders)]
+def _has_changed(path: str, periods: Sequence[Sequence[float]]) -> bool:
+    files = list_folder(path).statuses if os.path.isdir(path) else {}
+    folders = {str(parent) for name in files for parent in PurePath(name).parents}
+    places = {name: os.stat(os.path.join(path, name)) for name in folders}
+    if os.path.isfile(path):
+        places = {".": os.stat(path)}
+    # A hidden lock or cache that the work has written does not make its input an output.
+    visible = [status for name, status in {**files, **places}.items() if name == "." or not is_hidden(name)]
+    if any(start < status.st_mtime <= end for start, end in periods for status in visible):
+        return False
+    # A file's status also changes by `chmod` or a new hard link. Its folder's shows a file that was moved in.
+    times = [status.st_mtime for status in files.values()] + [status.st_ctime for status in places.values()]
+    return max(times, default=0.0) > min(end for _, end in periods)

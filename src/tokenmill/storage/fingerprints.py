@@ -8,6 +8,7 @@ import contextlib
 import hashlib
 import itertools
 import os
+import re
 import stat
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
@@ -17,6 +18,11 @@ __all__: list[str] = []
 MAX_HASHED_BYTES = 100_000_000
 MAX_HASHED_FILES = 1000
 """The content of more bytes or files than this gets no digest."""
+_TOOL_FILE = re.compile(
+    r"/(__pycache__|\.ipynb_checkpoints|\.(mypy|pytest|ruff)_cache|\.DS_Store|\.nfs\w+|\.[^/]+\.sw[op]"
+    r"|\.git/(objects|logs|index|FETCH_HEAD))$"
+)
+"""Matches the files and folders that tools write on their own. Git's references show each new commit."""
 
 
 class FilesFingerprint(NamedTuple):
@@ -45,6 +51,14 @@ class LocalFiles:
                 statuses[name] = os.stat(os.path.join(folder, name))
         self.statuses: Mapping[str, os.stat_result] = {
             name: status for name, status in statuses.items() if stat.S_ISREG(status.st_mode)
+        }
+
+    def describe_visible(self) -> dict[str, tuple[int, int]]:
+        """Return the size and the time of each file that is neither hidden nor in a hidden folder."""
+        return {
+            name: (status.st_size, status.st_mtime_ns)
+            for name, status in self.statuses.items()
+            if not is_hidden(name)
         }
 
     def take_fingerprint(self, *, with_content: bool = True) -> FilesFingerprint:
@@ -81,28 +95,33 @@ class LocalFiles:
         return _digest(checksums)
 
 
+def is_hidden(name: str) -> bool:
+    """Return whether a part of a normalized relative path begins with a dot."""
+    return "/." in f"/{name}"
+
+
 def list_folder(folder: str) -> LocalFiles:
-    """Return the files below a folder, without hidden ones and Python's caches."""
-    names = []
-    for parent, subfolders, files in os.walk(folder):
-        subfolders[:] = [name for name in subfolders if not name.startswith(".") and name != "__pycache__"]
-        prefix = os.path.relpath(parent, folder)
-        names += [os.path.join(prefix, name) for name in files if not name.startswith(".")]
-    return LocalFiles(folder, names)
+    """Return the files below a folder and its linked folders, without the caches of tools."""
+    return LocalFiles(folder, _walk_names(folder))
 
 
 def has_few_files(folder: str) -> bool:
-    """Return whether a folder has at most ``MAX_HASHED_FILES`` visible entries, without listing more."""
-    return len(list(itertools.islice(_walk_entries(folder), MAX_HASHED_FILES + 1))) <= MAX_HASHED_FILES
+    """Return whether a folder has at most ``MAX_HASHED_FILES`` entries, without listing more."""
+    return len(list(itertools.islice(_walk_names(folder), MAX_HASHED_FILES + 1))) <= MAX_HASHED_FILES
 
 
-def _walk_entries(folder: str) -> Iterator[os.DirEntry[str]]:
-    """Yield the visible entries below a folder. ``os.walk`` would first read each folder whole."""
+def _walk_names(folder: str, prefix: str = "", parents: tuple[str, ...] = ()) -> Iterator[str]:
+    """Yield the relative paths of the entries below a folder. ``os.walk`` would read each folder whole."""
+    real_path = os.path.join(os.path.realpath(folder), "")
+    if any(parent.startswith(real_path) for parent in parents):  # a link leads back up
+        return
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
-        for entry in (entry for entry in entries if not entry.name.startswith(".")):
-            yield entry
-            if entry.is_dir(follow_symlinks=False):
-                yield from _walk_entries(entry.path)
+        for entry in entries:
+            if _TOOL_FILE.search(entry.path):
+                continue
+            yield prefix + entry.name
+            if os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+                yield from _walk_names(entry.path, f"{prefix}{entry.name}/", (*parents, real_path))
 
 
 def _digest(values: object) -> str:
