@@ -137,6 +137,8 @@ def test_only_ranks_without_a_datatrove_completion_marker_are_rerun():
     # Complete all ranks with datatrove itself. tokenmill then finds nothing to run.
     start_stock(PLAIN)
     take_calls()
+    edited = PLAIN.replace("steps()", "[JsonlReader('in', limit=1), *steps()[1:]]")
+    assert "JsonlReader had another value of limit" in start(edited, *HERE, code=1)
     assert "value False" in start(PLAIN, *HERE)
 
     # Deleting a completion marker makes that rank run again, each time.
@@ -339,6 +341,8 @@ def test_every_datatrove_executor_argument_is_classified_and_documented():
         ("Slurm(steps(), depends=Local(steps())).run()", "`depends` has the wrong type"),
         ("Slurm(steps(), time='soon').run()", "not a duration"),
         ("Local(steps(), workers=0).run()", "no workers"),
+        ("ids = []\nLocal([lambda *_: ids.append(1)], workers=1).run()\nprint(ids)", "reads ids after"),
+        ("n = {}\ndef step(*_): n[1] = 2\nLocal([step], workers=1).run()\nprint(n)", "reads n after"),
         ("Local(steps())", "anything to run"),
         ("1 / 0", 'script.py", line'),
         ("def", "SyntaxError"),
@@ -362,6 +366,12 @@ def test_datatrove_command_forwards_script_arguments_and_exit_code():
 def test_monkeypatch_of_a_datatrove_class_that_workers_cannot_see_is_refused():
     body = "JsonlReader.mine = lambda self: 1\ntry: Local(steps()).run()\nfinally: del JsonlReader.mine"
     assert "patch of JsonlReader.mine" in start(body, "--dry-run", code=1)
+
+
+def test_assignment_to_a_constant_that_datatrove_reads_in_ranks_is_refused():
+    body = "from datatrove.pipeline.filters import c4_filters as c4\n"
+    body += "c4.END_PUNCTUATION = c4.END_PUNCTUATION\nLocal(steps()).run()"
+    assert "c4_filters.END_PUNCTUATION" in start(body, "--dry-run", code=1)
 
 
 def test_monkeypatch_of_a_datatrove_class_from_a_user_module_is_refused():
@@ -542,6 +552,18 @@ def test_resumed_datatrove_run_includes_the_jobs_of_every_executor():
     assert len(folders_of("runs/script")) == 4
 
 
+def test_resume_fails_until_the_rest_of_a_datatrove_script_has_run():
+    body = "Local(steps(), logging_dir='a').run()\nLocal(steps('out', 'end'), logging_dir='b').run()"
+    Path("fail0").touch()
+    start(body, *HERE, code=1)
+    Path("fail0").unlink()
+    result = CliRunner().invoke(app, ["resume", "runs/script"])
+    assert result.exit_code == 1
+    assert "the rest of the script has not run" in result.output
+    start(body, *HERE)
+    assert CliRunner().invoke(app, ["resume", "runs/script"]).exit_code == 0
+
+
 def test_worker_pool_preloads_spacy_only_for_a_pipeline_that_splits_words(monkeypatch):
     require_compared_release()
     body = "from datatrove.pipeline.filters import GopherQualityFilter\n"
@@ -558,13 +580,15 @@ def test_worker_pool_preloads_spacy_only_for_a_pipeline_that_splits_words(monkey
 
 def test_datatrove_rank_inherits_the_script_umask_and_flushes_unclosed_files():
     body = (
-        "import os\nfiles = []\n"
+        "import gzip, os\nfiles = []\n"
         "def save(*_):\n    files.append(open('ids.txt', 'w'))\n    files[-1].write('7')\n"
+        "    os.kept = gzip.open('ids.gz', 'wt')\n    os.kept.write('8')\n"
         "Local([lambda *_: []]).run()\n"
         "before = os.umask(0o077)\nLocal([save]).run()\nos.umask(before)"
     )
     start(body)
     assert Path("ids.txt").read_text() == "7"
+    assert gzip.decompress(Path("ids.gz").read_bytes()) == b"8"
     assert Path("ids.txt").stat().st_mode & 0o777 == 0o600
 
 

@@ -39,6 +39,7 @@ from tokenmill.cli.command import (
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank, write_documents
 from tokenmill.config.yaml_values import Override, parse_overrides
+from tokenmill.datatrove.script_end import raise_if_script_unfinished
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import lacks_module
@@ -184,6 +185,8 @@ def resume(
         start_run(run, mode, run_placement, load_notify_options(run_dir, telling), output)
     if not dry_run:
         _write_output(run, output)
+    if not (dry_run or is_detached or mode.smoke_test):
+        raise_if_script_unfinished(run_dir)
 
 
 def _load_run(run_dir: str, overrides: list[Override], *, release: bool, update_code: bool) -> RecipeRun:

@@ -13,6 +13,7 @@ from typing import Any
 from tokenmill.api.options import print_warning
 from tokenmill.datatrove.ranks import list_ranks
 from tokenmill.datatrove.read_files import ReadFiles
+from tokenmill.datatrove.stock_record import describe_difference
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.storage.fingerprints import FilesFingerprint
 
@@ -50,6 +51,7 @@ class RankCompletions:
         self.remaining: list[int] = executor.get_incomplete_ranks(ranks)
         self._num_skipped = len(ranks) - len(self.remaining)
         self._recorded_digests: list[str] = []  # of the pipelines that may have completed ranks
+        self._stock_difference = ""
         reuses_completions = executor.skip_completed and self._folder.list_files("completions")
         if not reuses_completions:
             return
@@ -58,7 +60,10 @@ class RankCompletions:
         self._recorded_inputs = {
             name: FilesFingerprint(*row) for name, row in record.get("inputs", {}).items()
         }
-        earlier_world_size = self._read_json("executor.json").get("world_size", executor.world_size)
+        earlier = self._read_json("executor.json")
+        if "pipeline" in earlier and not self._recorded_digests:
+            self._stock_difference = describe_difference(executor.pipeline, earlier["pipeline"])
+        earlier_world_size = earlier.get("world_size", executor.world_size)
         if earlier_world_size != executor.world_size:
             raise ConfigError(
                 "ranks were completed with a different number of tasks, so files would be skipped or read "
@@ -80,7 +85,7 @@ class RankCompletions:
         """Return a line that reports the skipped ranks, or "" if none is skipped."""
         if not self._num_skipped:
             return ""
-        remark = "" if self._recorded_digests else " by datatrove, whose pipeline cannot be compared"
+        remark = "" if self._recorded_digests else " by datatrove, which records only the blocks' options"
         return f"skipped ranks: {self._num_skipped:,}, completed earlier{remark}"
 
     def check_pipeline(self, name: str, *, keeps_old: bool) -> None:
@@ -101,6 +106,8 @@ class RankCompletions:
         print_warning(f"warning: {what}, and --keep-old-inputs keeps their results")
 
     def _describe_change(self, name: str) -> str:
+        if self._stock_difference:
+            return f"the pipeline of {name} has changed since ranks were completed: {self._stock_difference}"
         if any(digest != self._digest for digest in self._recorded_digests):
             return (
                 f"the pipeline of {name}, or one that it depends on, has changed since ranks were completed"

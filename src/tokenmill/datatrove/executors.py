@@ -213,6 +213,8 @@ class DatatroveScript:
         if (mode.detach or mode.controller != "process") and not has_submitted:
             warn_once("--detach and --controller had no effect, since nothing was submitted to SLURM")
         for run in self.runs.values():
+            run.forget_remainder()
+        for run in self.runs.values():
             run.start(detach=mode.detach, is_last=True)
         if not (mode.dry_run or self.options.output.quiet):
             print_warning("the outputs are in the script's own folders; the run folder holds only statistics")
@@ -320,6 +322,8 @@ def _run(executor: Any) -> Any:
         stats = script.run(executor)
         if script.options.manner.dry_run:
             script.finish()  # prints the plan
+        for run in script.runs.values():  # the end of such a script cannot be observed
+            run.forget_remainder()
     return stats
 
 

@@ -9,7 +9,6 @@ import contextlib
 import functools
 import gc
 import importlib.metadata
-import io
 import json
 import pickle
 import sys
@@ -21,6 +20,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.base.internals import read_internal
 from tokenmill.data.datatrove_blocks import preload_splitter, speed_up
+from tokenmill.datatrove.open_files import complete_open_files
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports
@@ -140,21 +140,13 @@ def run(config: RanksConfig, task: Task) -> None:
         if executor.logging_dir.is_local():
             make_private_file(log_url)
         task.log.info("datatrove's log: %s", log_url)
-        stats = _run_rank(executor, rank)
-        _flush_open_files()
+        with complete_open_files():
+            stats = _run_rank(executor, rank)
         task.log.info("%s", stats.get_repr(f"rank {rank}"))
     # Store the statistics as a pickle too. Datatrove's JSON loses counts and units that the result of run()
     # must have.
     with task.output(f"stats/{rank:05d}.pickle") as file:
         file.write(pickle.dumps(stats))
-
-
-def _flush_open_files() -> None:
-    """Flush the files that pipeline steps never close, as the exit of datatrove's own process would."""
-    for item in gc.get_objects():
-        if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(ValueError, BrokenPipeError):  # it is closed, or its reader has ended
-                item.flush()
 
 
 def _run_rank(executor: Any, rank: int) -> Any:

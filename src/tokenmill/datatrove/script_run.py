@@ -33,7 +33,8 @@ from tokenmill.data.datatrove_blocks import assess
 from tokenmill.datatrove import arguments, ranks
 from tokenmill.datatrove.completions import RankCompletions
 from tokenmill.datatrove.read_files import ReadFiles, list_read_files
-from tokenmill.datatrove.script_state import check_script_state
+from tokenmill.datatrove.script_end import has_remainder, record_remainder
+from tokenmill.datatrove.script_state import check_collected_variables, check_script_state
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.polling import DriverScope
 from tokenmill.executors.control.trust import confirm_pickles, confirm_run
@@ -141,6 +142,8 @@ class ScriptRun:
         stage.completions.check_pipeline(name, keeps_old=self.options.manner.keep_old_inputs)
         if stage.completions.remaining:
             check_script_state(executor.pipeline, where)
+            if executor.workers == 1 and not arguments.is_for_slurm(executor):
+                check_collected_variables(executor.pipeline, where)
         config = self._build_config(stage, done_by_folder)
         if config is not None:
             self._build_jobs(stage, config, self._list_awaited_jobs(executor, parent), outside_job)
@@ -335,8 +338,6 @@ class ScriptRun:
             f"{verdict.name} is not accelerated: {verdict.reason}" for verdict in verdicts if verdict.reason
         )
         yield from arguments.describe_unused(executor, is_on_slurm=self.is_on_slurm)
-        if executor.workers == 1 and not arguments.is_for_slurm(executor):
-            yield "even with one worker, ranks cannot change the script's variables"
 
     def start(self, *, detach: bool, is_last: bool = False) -> None:
         """Drive the jobs that were added since the last start.
@@ -364,6 +365,7 @@ class ScriptRun:
             if not mode.dry_run:
                 confirm_run(self._url)
                 self._store_new_stages()
+                record_remainder(self._url, exists=not is_last and has_remainder())
             site_folder = scratch if mode.dry_run else storage.join(self._url, PICKLES)
             placement = self._write_site(site_folder)
             run = RecipeRun(
@@ -424,6 +426,11 @@ class ScriptRun:
             self._executor.keeps_servers = False
             self._executor.end_helpers()
             self._executor = None
+
+    def forget_remainder(self) -> None:
+        """Drop the record that a part of the script has yet to run."""
+        if not self.options.manner.dry_run:
+            record_remainder(self._url, exists=False)
 
     def update_report(self) -> None:
         """Rewrite the run's report, if the script has added stages since the report was first written.

@@ -143,7 +143,7 @@ class ModuleState:
         """Yield the used variables that have another value now than after the import of their module."""
         # This reads all modules of the user's packages, so it waits until a variable differs.
         find_import_writes = functools.cache(self._find_import_writes)
-        caller_writes = set(_list_caller_assignments(self._bodies))
+        caller_writes = set(list_caller_assignments(self._bodies))
         for module, body in self._bodies.items():
             variables = vars(sys.modules[module])
             literals = {name: value for statement in body for name, value in _read_literal(statement)}
@@ -285,7 +285,7 @@ def _differs(value: object, literal: object) -> bool:
         return True
 
 
-def _list_caller_assignments(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
+def list_caller_assignments(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the assignments of the form ``module.NAME = value`` that precede the calls on this stack."""
     names_by_id = {id(sys.modules[name]): name for name in modules}
     frame = inspect.currentframe()
