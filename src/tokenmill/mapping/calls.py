@@ -27,7 +27,13 @@ from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.base import system
 from tokenmill.base.environment import set_variables, variables
 from tokenmill.errors import ItemError
-from tokenmill.mapping.item_files import FileWatch, FolderVersions, attach_versions, list_item_paths
+from tokenmill.mapping.item_files import (
+    FileVersion,
+    FileWatch,
+    FolderVersions,
+    attach_versions,
+    list_item_paths,
+)
 from tokenmill.mapping.opened_files import OpenedFiles
 from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_record
 from tokenmill.mapping.signals import SignalWatch
@@ -111,10 +117,7 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
             # Undo any chdir, so that an item's working folder does not depend on the items before it.
             os.fchdir(working_dir)
             if record.kind == RecordKind.RESULT:
-                with opened.pause():
-                    versions = files.list_versions() if files else []
-                    versions += opened.take_versions(versions)
-                record = record._replace(data=attach_versions(versions, record.data))
+                record = record._replace(data=attach_versions(_list_versions(files, opened), record.data))
             signals, should_end = watch.take()
             if signals:
                 _send(answers, ItemRecord(RecordKind.SIGNALLED, position, bytes(signals)))
@@ -122,6 +125,13 @@ def _answer(requests: io.BufferedReader, answers: BinaryIO, watch: SignalWatch) 
             if should_end:
                 break
         _send(answers, ItemRecord(RecordKind.ENDED, data=b"%f %d" % (_cpu_seconds(), _peak_bytes())))
+
+
+def _list_versions(files: FileWatch | None, opened: OpenedFiles) -> list[FileVersion]:
+    """Return the versions of the files that a finished item has named or opened."""
+    with opened.pause():
+        named = files.list_versions() if files else []
+        return named + opened.take_versions(named)
 
 
 def _send(answers: BinaryIO, record: ItemRecord) -> None:
