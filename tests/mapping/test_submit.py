@@ -19,6 +19,7 @@ from tokenmill.cli.parsing.other_commands import translate_command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.snapshot import Snapshot, snapshot_path
 from tokenmill.executors.sites.site import Site
+from tokenmill.mapping.script_configs import check_named_configs
 from tokenmill.recipes.flags.typed import TypedFlag
 
 VARIABLES = """
@@ -73,6 +74,30 @@ def test_finished_command_is_refused_after_a_change_of_a_variable_or_a_large_fol
     monkeypatch.delenv("SEED")
     Path("corpus/7").write_text("new")
     assert "corpus" in submit(*words, code=1).stderr
+
+
+def test_failed_script_that_resumes_is_refused_with_another_variable(monkeypatch):
+    Path("train.py").write_text("import os\nassert os.getenv('SEED')")
+    words = ("--max-restarts=0", "--on-restart=--resume", "--", "python", "train.py")
+    submit(*words, code=1)
+    monkeypatch.setenv("SEED", "2")
+    assert "$SEED" in submit(*words, code=1).stderr
+    assert "$SEED" in CliRunner().invoke(app, ["resume", "run"]).stderr
+    submit("--keep-old-inputs", *words)
+
+
+def test_script_does_not_start_if_its_config_changed_while_it_was_queued(monkeypatch):
+    def edit_and_check(*arguments):
+        Path("x.yaml").write_text("rate: 2")
+        os.utime("x.yaml", (0, 0))
+        check_named_configs(*arguments)
+
+    Path("x.yaml").write_text("rate: 1")
+    monkeypatch.setattr("tokenmill.mapping.script.check_named_configs", edit_and_check)
+    monkeypatch.setattr("tokenmill.mapping.script_configs.is_written_by_run", lambda run_url, path: False)
+    words = ("--on-restart=missing", "--", "cat", "x.yaml")
+    assert "changed while the job was queued" in submit(*words, code=1).stderr
+    assert submit(*words).stdout.strip() == "rate: 2"
 
 
 def test_submit_passes_arguments_to_the_command_unchanged():

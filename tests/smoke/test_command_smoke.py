@@ -466,7 +466,7 @@ def test_smoke_test_refuses_a_script_that_has_a_real_run(code):
 
 
 @pytest.mark.not_quick
-def test_smoke_test_puts_earlier_weights_back_and_moves_its_own_checkpoints_aside():
+def test_smoke_test_leaves_weights_that_may_be_another_jobs_and_the_real_run_refuses_them():
     Path("out").mkdir()
     Path("out/old.pt").touch()
     os.utime("out/old.pt", (0, 0))
@@ -478,9 +478,11 @@ def test_smoke_test_puts_earlier_weights_back_and_moves_its_own_checkpoints_asid
     assert "would overwrite the weights" in smoke_test(*TRAIN, "--output=out", code=1)
     output = smoke_test("--", "nice", "python", "train.py", "--model=out")
     assert "not checked before the start: train.py" in output
-    assert {path.name: path.read_text() for path in Path("out").iterdir()} == {"old.pt": "", "rotated.pt": ""}
-    [aside] = Path().glob(".smoke-test-*")
-    assert sorted(os.listdir(aside / "out")) == ["new.pt", "old.pt", "step-5"]
+    assert sorted(os.listdir("out")) == ["new.pt", "old.pt", "step-5"]
+    assert Path("out/old.pt").read_text() == "test"
+    copies = {path.name: path.read_text() for path in Path().glob(".smoke-test-*/out/*")}
+    assert copies == {"old.pt": "", "rotated.pt": ""}
+    assert "written during a smoke test" in invoke("submit", "--executor=local", *TRAIN, code=1)
 
 
 def test_only_weights_and_matches_of_the_checkpoint_option_count_as_checkpoints():

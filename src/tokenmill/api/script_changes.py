@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from tokenmill.api.flags import print_note
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of, uses_sbatch
-from tokenmill.api.script_variables import list_changed_variables
+from tokenmill.api.script_variables import list_changed_variables, refuse_other_variables
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
@@ -79,6 +79,10 @@ def choose_repetition(
                 where=describe_changes(changed_variables),
                 fix=f"{_SWEEP_FIX}; to wait for the existing run, add --keep-old-inputs",
             )
+        if changed_variables and (options.again or options.uses_new):
+            return earlier.repetition + 1
+        if changed_variables:
+            refuse_other_variables(last_job, f"to start from the beginning, add --again; {_SWEEP_FIX}")
         return earlier.repetition
     runs_again = options.again or (not options.keeps_old and _has_changed(last_job, placement, options))
     return earlier.repetition + 1 if runs_again else earlier.repetition
@@ -95,6 +99,8 @@ def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: Reru
     code = CodeFinder(modules, last_job.run_url).inspect_script(last_job.job)
     changes = code.list_changes()
     doubtful = code.list_doubtful_files() + list_changed_data(last_job)
+    if options.uses_new:
+        doubtful = sorted({*doubtful, *code.list_uncertain_files()})
     changed_variables = list_changed_variables(last_job)
     if changes or ((doubtful or changed_variables) and options.uses_new):
         names = describe_changes(changes + doubtful + changed_variables)

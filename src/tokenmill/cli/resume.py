@@ -29,6 +29,7 @@ from tokenmill.api.options import DetailsOption, SmokeTestOption, print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.resuming.request import Resumption
 from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
+from tokenmill.api.script_variables import check_resumed_variables
 from tokenmill.cli.command import (
     ControllerOption,
     DetachOption,
@@ -170,6 +171,7 @@ def resume(
     with use_repeated_modules(run_dir):
         if not dry_run:
             serve_torchrun_rank(run_placement, run_dir)
+            check_resumed_variables(run_dir, accepts_changes=mode.keep_old_inputs or mode.use_new_inputs)
         run = _load_run(run_dir, overrides, release=release, update_code=update_code)
         run = replace(run, recipe=_without_earlier_stops(run.recipe, run.overrides), resumption=resumption)
         line = current_line()

@@ -38,6 +38,7 @@ from tokenmill.run_folder.files.logs import measure_log, read_log
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.smoke.commands.leftovers import forget_leftovers, refuse_leftovers
 
 __all__: list[str] = []
 
@@ -190,6 +191,10 @@ def submit(
         )
     elif folder.launch_order():
         print_warning(f"This CONTINUES the run {run_dir} instead of starting a second copy. {_SWEEP_HINT}")
+    else:
+        if not options.again:
+            refuse_leftovers(script)
+        forget_leftovers(script)
     if not (output.quiet or has_manifest(folder.url)):
         _announce(run, script, placement, output_file)
 

@@ -29,6 +29,8 @@ torchrun's own count is no substitute, because it is 0 in every new job.
 """
 CHECKPOINT_PLACEHOLDER = "{checkpoint}"
 """The placeholder in a restart's arguments that is replaced by the newest match of ``checkpoint``."""
+NOT_STARTED_KEY = "command_not_started"
+"""Key that marks the record of an attempt which was refused before its command started."""
 _SHELLS = ("bash", "sh", "zsh")
 _READS_ALL_ARGUMENTS = re.compile(r"\$\{?[@*]|\b(getopts|shift)\b")
 _NUMBERED_ARGUMENT = re.compile(r"\$\{?([1-9])")
@@ -48,7 +50,13 @@ def count_starts(folder: JobFolder, is_same_command: Callable[[JobFolder], bool]
     attempts = {record.attempt for record in folder.shard_history(0)}
     for sibling in siblings:
         attempts |= {record.attempt for record in sibling.shard_history(0) if record.started > finished_at}
-    return len(attempts - {own_attempt})
+    refused = {
+        record.attempt
+        for job in (folder, *siblings)
+        for record in job.shard_history(0)
+        if record.stored.get(NOT_STARTED_KEY)
+    }
+    return len(attempts - refused - {own_attempt})
 
 
 def check_restart_limit(task: Task) -> None:

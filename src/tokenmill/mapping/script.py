@@ -25,7 +25,7 @@ from dataclasses import asdict, dataclass
 from tokenmill import storage
 from tokenmill.base.environment import variables
 from tokenmill.config.values import added, build
-from tokenmill.errors import ConfigError, GangError, JobError
+from tokenmill.errors import ConfigError, GangError, InputChangedError, JobError
 from tokenmill.mapping.launchers import (
     add_accelerate_options,
     check_launcher,
@@ -37,6 +37,7 @@ from tokenmill.mapping.process_tree import ProcessTree, tracking_processes
 from tokenmill.mapping.rank_variables import find_rank_variables, omit_torchrun_variables
 from tokenmill.mapping.restarts import (
     CHECKPOINT_PLACEHOLDER,
+    NOT_STARTED_KEY,
     RESTART_COUNT,
     check_restart_limit,
     check_takes_arguments,
@@ -44,6 +45,7 @@ from tokenmill.mapping.restarts import (
     fill_arguments,
     find_checkpoint,
 )
+from tokenmill.mapping.script_configs import check_named_configs
 from tokenmill.mapping.script_data import record_named_data
 from tokenmill.mapping.script_output import ScriptOutput
 from tokenmill.mapping.shell_process import MAX_SAVE_SECONDS, ShellProcess, start_script
@@ -196,6 +198,12 @@ def _decide_start(config: ScriptConfig, task: Task) -> _Start:
         )
 
     num_restarts = count_starts(open_job_folder(task), is_same_command, task.attempt)
+    if not num_restarts:
+        try:
+            check_named_configs(open_job_folder(task), config.command, config.working_dir)
+        except InputChangedError:
+            task.findings[NOT_STARTED_KEY] = True
+            raise
     arguments = _choose_restart_arguments(config, task) if num_restarts else []
     return _Start(num_restarts=num_restarts, arguments=arguments, uses_lightning=imports_lightning(task.job))
 

@@ -1,7 +1,8 @@
 """Record the data that the command of a script job names, so that a later ``submit`` notices a change.
 
 The files and small folders are observed as those of a map's command are (see ``item_files``). Only those that
-the command has left unchanged count as its data. Code and configs belong to ``executors.frozen.script_code``.
+the command has left unchanged count as its data, and those that it names as inputs, as with ``--data``. Code
+and configs belong to ``executors.frozen.script_code``.
 """
 
 import contextlib
@@ -10,18 +11,20 @@ import time
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.executors.frozen.archives import is_private
+from tokenmill.errors import TokenmillError
+from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, is_private
 from tokenmill.executors.frozen.script_history import is_written_by_run
-from tokenmill.executors.frozen.scripts import list_data_paths
+from tokenmill.executors.frozen.scripts import list_data_paths, list_input_paths
 from tokenmill.mapping.item_files import NODE_FOLDERS, FileVersion, FileWatch, FolderVersions, ItemPaths
 from tokenmill.mapping.unwatched_data import list_changed_paths
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.storage.fingerprints import has_few_files, list_folder
 
 __all__: list[str] = []
 
 _FILE = "named_data.json"
 _PATHS_FILE = "named_paths.json"
-"""Holds all named paths and the period in which the command ran, for ``unwatched_data``."""
+"""Holds all named paths, the period in which the command ran, and the inputs that changed in that period."""
 
 
 @contextlib.contextmanager
@@ -30,14 +33,39 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
     paths = list_data_paths(command, working_dir)
     watched = [path for path in paths if not path.startswith(NODE_FOLDERS)]
     watch = FileWatch(ItemPaths(own=(), shared=watched), FolderVersions(folder.run_url))
+    inputs = _stamp_inputs(list_input_paths(command, working_dir))
     start = time.time()
     yield
     if existing := list(filter(os.path.exists, paths)):
-        record = {"paths": existing, "period": [start, time.time()]}
+        edited = [path for path, stamp in inputs.items() if _read_stamp(path) not in (stamp, None)]
+        record = {"paths": existing, "period": [start, time.time()], "edited_inputs": edited}
         storage.write_atomic(folder.at(_PATHS_FILE), storage.dump_json(record))
     versions = [_hide_checksum(version) for version in watch.list_versions() if version.use == "read"]
     if versions:
         storage.write_atomic(folder.at(_FILE), storage.dump_json([list(version) for version in versions]))
+
+
+def _stamp_inputs(paths: Sequence[str]) -> dict[str, tuple[int, str]]:
+    """Return the stamp of each file among some paths, and of the files of small folders.
+
+    Left out are empty files, such as locks.
+    """
+    files = list(filter(os.path.isfile, paths))
+    for path in paths:
+        if os.path.isdir(path) and has_few_files(path):
+            files += [os.path.join(path, name) for name in list_folder(path).statuses]
+    stamps = {path: _read_stamp(path) for path in files}
+    return {path: stamp for path, stamp in stamps.items() if stamp and stamp[0]}
+
+
+def _read_stamp(path: str) -> tuple[int, str] | None:
+    """Return the size of a file, with its checksum if it is small, or else with its time."""
+    try:
+        status = os.stat(path)
+        is_small = status.st_size <= MAX_DATA_BYTES
+        return status.st_size, storage.sha256_of(path) if is_small else str(status.st_mtime_ns)
+    except (OSError, TokenmillError):  # deleted, or unreadable
+        return None
 
 
 def _hide_checksum(version: FileVersion) -> FileVersion:
@@ -56,8 +84,12 @@ def list_changed_data(folder: JobFolder) -> list[str]:
     url = folder.at(_FILE)
     versions = [FileVersion(*fields) for fields in storage.read_json(url)] if storage.exists(url) else []
     changed = {version.path for version in versions if version.compare() in ("changed", "unknown")}
+    edited_inputs = []
     if storage.exists(folder.at(_PATHS_FILE)):
         record = storage.read_json(folder.at(_PATHS_FILE))
         changed.update(list_changed_paths(record["paths"], [record["period"]], folder.run_url))
+        edited_inputs = record.get("edited_inputs", [])
     # A file server may have hidden from the first node that another node has written a file.
-    return sorted(path for path in changed if not is_written_by_run(folder.run_url, path))
+    return sorted(
+        {*edited_inputs, *(path for path in changed if not is_written_by_run(folder.run_url, path))}
+    )

@@ -95,6 +95,8 @@ MAY_BE_OUTPUTS = [
     ("python train.py", "models/net.py"),
     ("make train", "models/net.py"),
     ("python train.py --log-config x.json", "x.json"),
+    ("python train.py --params sweep1.json", "sweep1.json"),
+    ("python train.py --data out/train.json", "out/train.json"),
     ("python train.py +model=y.yaml,x.yaml", "x.yaml"),
     ("python train.py @arguments.txt", "arguments.txt"),
     ("python ../other/train.py", "../other/models/net.py"),
@@ -149,7 +151,7 @@ def test_editing_a_file_that_a_script_job_uses_is_detected_as_a_code_change(
         ("configs/logs/a.json", "change", "doubtful"),
         ("config.yaml", "change", "doubtful"),
         ("used_config.yaml", "change", ""),
-        ("experiments/small.yaml", "doubtful", ""),
+        ("experiments/small.yaml", "doubtful", "doubtful"),
         ("model.json", "doubtful", "doubtful"),
         ("scores_1.json", "", ""),
         ("seed1/config.yaml", "", ""),
@@ -360,13 +362,33 @@ def test_edit_beyond_the_limits_of_the_search_is_doubtful(executions, monkeypatc
 
 
 @pytest.mark.parametrize("code", ["glob.glob('conf/*.yaml')", "open('conf/a.yaml')"])
-def test_added_or_deleted_config_is_doubtful_if_the_script_lists_its_folder(executions, code):
+def test_added_or_deleted_config_is_doubtful_if_the_script_opens_it_or_lists_its_folder(executions, code):
     write("train.py", code)
     write("conf/a.yaml")
     executions.run()
     os.rename("conf/a.yaml", "conf/b.yaml")
-    expected = ["conf/a.yaml", "conf/b.yaml"] if "glob" in code else []
+    expected = ["conf/a.yaml", "conf/b.yaml"] if "glob" in code else ["conf/a.yaml"]
     assert executions.inspect().list_doubtful_files() == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "name", "is_doubtful"),
+    [
+        ("glob.glob('conf/*.yaml')", "conf/b.yaml", True),
+        ("glob.glob('conf/*.yaml')\nopen('conf/b.yaml', 'w')", "conf/b.yaml", False),
+        ("glob.glob('conf/*.yaml')", "summary.yaml", False),
+        ("os.listdir('trials')", "trials/b.yaml", True),
+        ("pkgutil.iter_modules(['models'])", "models/other.py", True),
+    ],
+)
+def test_file_that_appears_during_a_job_is_doubtful_if_the_script_may_find_it(
+    executions, code, name, is_doubtful
+):
+    write("train.py", code)
+    write("conf/a.yaml")
+    write("trials/a.yaml")
+    executions.run(written={name: "1"})
+    assert executions.inspect().list_doubtful_files() == ([name] if is_doubtful else [])
 
 
 def queue(command):
@@ -497,6 +519,17 @@ def test_submit_is_refused_after_a_change_of_data_that_its_command_names(data):
     write("rows/a.csv", "2")
     assert data in submit(code=1).stderr
     assert submit("--use-new-inputs").stdout == "2\n"
+
+
+@pytest.mark.not_quick
+def test_submit_is_refused_if_its_data_changed_while_the_script_ran():
+    words = ["--executor", "local", "--", "bash", "go.sh", "--data", "rows.csv"]
+    write("rows.csv", "1")
+    write("go.sh", "cat $2; grep -q 22 $2 || echo 22 >$2")  # stands in for the user's edit
+    assert CliRunner().invoke(app, ["submit", *words]).stdout.strip() == "1"
+    assert "rows.csv" in CliRunner().invoke(app, ["submit", *words]).stderr
+    assert CliRunner().invoke(app, ["submit", "--use-new-inputs", *words]).stdout == "22\n"
+    assert "NOTHING RUNS" in CliRunner().invoke(app, ["submit", *words]).stderr
 
 
 @pytest.mark.not_quick

@@ -4,6 +4,7 @@ Hydra calls this module through the launcher plugin ``hydra_plugins.tokenmill_la
 the options.
 """
 
+import copy
 import logging
 import os
 from collections.abc import Mapping, Sequence
@@ -49,8 +50,10 @@ class HydraProgram:
 class _SweepJob:
     """One job of a sweep. It is pickled, and called on a node."""
 
-    program: HydraProgram
-    overrides: list[str]
+    context: HydraContext
+    function: TaskFunction
+    config: DictConfig
+    """The job's config. It is composed at submission, so that later edits of its files do not reach it."""
     number: int
     singletons: Any
     """Hydra's global state, such as the configs and resolvers that the program has registered."""
@@ -58,17 +61,16 @@ class _SweepJob:
     def __call__(self) -> JobReturn:
         Singleton.set_state(self.singletons)
         setup_globals()
-        context = self.program.context
-        config = context.config_loader.load_sweep_config(self.program.config, self.overrides)
+        config = copy.deepcopy(self.config)  # the program may change it, and a restart needs the original
         with open_dict(config):
             config.hydra.job.num = self.number
             config.hydra.job.id = submitit.JobEnvironment().job_id
         return run_job(
-            task_function=self.program.function,
+            task_function=self.function,
             config=config,
             job_dir_key="hydra.sweep.dir",
             job_subdir_key="hydra.sweep.subdir",
-            hydra_context=context,
+            hydra_context=self.context,
         )
 
     def checkpoint(self) -> Any:
@@ -99,8 +101,15 @@ def run_sweep(
     calls = []
     for number, job_overrides in enumerate(overrides, first_number):
         _log.info("\t#%d : %s", number, " ".join(filter_overrides(job_overrides)))
+        config = program.context.config_loader.load_sweep_config(program.config, list(job_overrides))
         calls.append(
-            _SweepJob(program=program, overrides=list(job_overrides), number=number, singletons=singletons)
+            _SweepJob(
+                context=program.context,
+                function=program.function,
+                config=config,
+                number=number,
+                singletons=singletons,
+            )
         )
     jobs = executor.submit_array(calls)
 

@@ -6,7 +6,7 @@ asks this module what the change of such a file means:
     conf/optimizer/adam.yaml, or params.yaml next to the code    an edit: the command runs again
     the same files, if they changed while the script ran         doubtful: the user must decide
     results.json, or a file that the code opens for writing      an output: nothing runs
-    any other file, if it changed while the script ran           an output, unless the code loads it
+    any other JSON file, if it changed while the script ran      an output, unless the code loads it
     any other file, such as model.json                           doubtful
     a file below outputs/ or lightning_logs/                     never compared
 
@@ -40,6 +40,9 @@ _READS = re.compile(rb"open\(|load|read")
 _LISTS_CONFIGS = re.compile(
     rb"(glob|listdir|iterdir|scandir)\(.*(conf|\.ya?ml)|conf.*\.(r?glob|iterdir)\(", re.IGNORECASE
 )
+_LISTS_FOLDER = re.compile(rb"(glob|listdir|iterdir|scandir)\(")
+_LISTS_MODULES = re.compile(rb"(iter_modules|walk_packages)\(")
+_IMPORTS_BY_NAME = re.compile(rb"(import_module|__import__|spec_from_file_location|run_path|\bexec)\(")
 _RECIPE = re.compile(rb"""\bentry"?: *["']?tokenmill\.""")
 
 
@@ -61,6 +64,27 @@ def is_recipe(data: bytes) -> bool:
 def lists_configs(code: Iterable[bytes]) -> bool:
     """Return whether some code lists config files, so that a new or deleted one may change its result."""
     return any(map(_LISTS_CONFIGS.search, code))
+
+
+def lists_modules(code: bytes) -> bool:
+    """Return whether a Python file imports all modules of a folder, as a registry of plugins does."""
+    return bool(_LISTS_MODULES.search(code) or (_LISTS_FOLDER.search(code) and _IMPORTS_BY_NAME.search(code)))
+
+
+def lists_folder_of(path: str, code: Iterable[bytes]) -> bool:
+    """Return whether a line of code lists the folder of a file, as ``glob("experiments/*")`` does."""
+    return any(map(_LISTS_FOLDER.search, _find_folder_lines(path, code)))
+
+
+def is_written(path: str, code: Iterable[bytes]) -> bool:
+    """Return whether a line of code names a file, and writes."""
+    return any(map(_WRITES.search, _find_lines(os.path.basename(path), code)))
+
+
+def is_only_read(path: str, code: Collection[bytes]) -> bool:
+    """Return whether the code has a file's path as a string, and no line with its name writes."""
+    quoted = re.compile(rb"""["'](\./)?""" + re.escape(os.fsencode(path)) + rb"""["']""")
+    return any(map(quoted.search, code)) and not is_written(path, code)
 
 
 def _classify_folder(path: str) -> Literal["configs", "outputs", ""]:
@@ -103,7 +127,7 @@ def select_configs(sizes: Mapping[str, int]) -> list[str]:
 
 def judge_change(
     path: str,
-    code: Iterable[bytes],
+    code: Collection[bytes],
     outputs: Collection[str],
     *,
     is_next_to_code: bool,
@@ -134,8 +158,17 @@ def judge_change(
         is_output = True
     else:
         is_named_as_result = name.endswith(".json") and bool(_OUTPUT_WORD.search(name))
-        is_output = not is_loaded and (has_changed_in_job or is_named_as_result)
+        folder_lines = [line for line in _find_folder_lines(path, code) if not _WRITES.search(line)]
+        may_be_result = name.endswith(".json") and not any(map(_READS.search, folder_lines))
+        is_output = not is_loaded and (is_named_as_result or (has_changed_in_job and may_be_result))
     return "output" if is_output else "doubtful"
+
+
+def _find_folder_lines(path: str, code: Iterable[bytes]) -> list[bytes]:
+    """Return the lines of code with a string that names the folder of a file."""
+    folder = os.path.basename(os.path.dirname(path))
+    quoted = re.compile(rb"""["'/]""" + re.escape(os.fsencode(folder)) + rb"""["'/]""")
+    return list(filter(quoted.search, _find_lines(folder, code))) if folder else []
 
 
 def _find_lines(name: str, code: Iterable[bytes]) -> list[bytes]:

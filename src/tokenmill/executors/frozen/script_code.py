@@ -15,7 +15,7 @@ each difference from that record is classified by heuristics:
   output each time that the script writes it again.
 - A *change* makes a finished command run again. It is an edit of a recorded file, or a new module that an
   import or a dotted name leads to.
-- A *doubtful* file has changed, but may be an output. A finished command is refused until the user decides.
+- A *doubtful* file may be an input or an output. A finished command is refused until the user decides.
 - Any other difference is *uncertain*, such as a recorded file that the script seems to rewrite. Running
   again could overwrite results, so the user only gets a note. The file is still frozen and recorded.
 """
@@ -131,18 +131,48 @@ class ScriptCode:
     def list_doubtful_files(self) -> list[str]:
         """Return the changed files of which it is unknown whether the user or a script has written them."""
         doubtful = [*filter(self._is_doubtful, self._edited_paths), *self._list_unsearched_edits()]
-        return sorted(set(map(self._relative_path, doubtful + self._list_added_or_deleted_configs())))
+        return sorted(set(map(self._relative_path, doubtful + self._list_added_or_deleted_inputs())))
 
-    def _list_added_or_deleted_configs(self) -> list[str]:
-        """Return the new and the deleted files of config folders, if the script lists such folders."""
-        code = (file.data for file in self._imported_files.values())
-        if not self.has_project_record or not project_configs.lists_configs(code):
+    def _list_added_or_deleted_inputs(self) -> list[str]:
+        """Return the new and the deleted files that the script may find by itself, as with a glob."""
+        if not self.has_project_record:
             return []
         deleted = [path for path in self._recorded_digests if not os.path.lexists(path)]
-        configs = filter(self._is_unnamed_config, [*self._added_paths, *deleted])
-        return [
-            path for path in configs if not self._is_loose_config(path) and not self._has_changed_in_job(path)
+        # A file that appeared while the script ran is an output only if the script would not read it.
+        appeared = [
+            path
+            for path in self._outputs.difference(self._recorded_digests)
+            if self._has_changed_in_job(path) and not path.endswith(".json")
         ]
+        return list(filter(self._may_be_found, [*self._added_paths, *appeared, *deleted]))
+
+    def _may_be_found(self, path: str) -> bool:
+        """Return whether the script may look for a file that neither its command nor an import names."""
+        code = [file.data for file in self._imported_files.values()]
+        name = self._relative_path(path)
+        if (
+            path in self._named_files
+            or path in self._imported_files
+            or project_configs.is_written(name, code)
+        ):
+            return False
+        folder = os.path.dirname(path)
+        if path.endswith(".py"):
+            folder_name = os.fsencode(os.path.basename(folder))
+            return folder in self._code_folders and any(
+                project_configs.lists_modules(file.data)
+                for file in self._imported_files.values()
+                if file.path == os.path.join(folder, "__init__.py")
+                or (folder != self._working_dir and folder_name in file.data)
+            )
+        if not self._is_unnamed_config(path):
+            return False
+        if path not in self._outputs and project_configs.is_only_read(name, code):
+            return not project_configs.names_output(name)
+        if not self._is_loose_config(path):
+            return project_configs.lists_configs(code)
+        had_files = folder in map(os.path.dirname, self._recorded_digests)
+        return had_files and project_configs.lists_folder_of(name, code)
 
     def _list_unsearched_edits(self) -> list[str]:
         """Return the files beyond the limits of the project search that are newer than the job's record."""
@@ -171,8 +201,9 @@ class ScriptCode:
         for name in uncertain:
             self.digests.pop(name, None)
         self.notes.append(
-            "these files were added, changed or deleted since the command started, but they may be outputs "
-            f"or unused: {describe_changes(uncertain)}. If the command needs one of them, add --again to "
+            "these files were added, changed or deleted since the command started, but they are named as "
+            f"outputs, or its code does not refer to them: {describe_changes(uncertain)}. "
+            "If the command needs one of them, add --again to "
             "`submit`, or raise the job's `repetition` in a recipe"
         )
 
@@ -189,11 +220,11 @@ class ScriptCode:
         if path in self._outputs or not self._may_be_rewritten(path):
             return False
         # The file changed while the script ran. Users often edit code and configs during a long job.
+        if named := self._named_files.get(path):
+            return not named.is_named_as_result(self._working_dir)
         if project_configs.names_output(os.path.dirname(self._relative_path(path))):
             return False
-        if named := self._named_files.get(path):
-            return not (named.may_be_output or project_configs.names_output(named.option))
-        return not self._is_quoted(path)
+        return not project_configs.is_written(path, (file.data for file in self._imported_files.values()))
 
     def _is_unnamed_config(self, path: str) -> bool:
         return path.endswith(CONFIG_SUFFIXES) and path not in self._named_files

@@ -44,6 +44,16 @@ _CONFIG_WORD = re.compile(r"conf|cfg", re.IGNORECASE)
 _OUTPUT_WORD = re.compile(
     r"(?<![a-z])(out|output|outfile|save|dump|log|logfile|dest)(?![a-z])", re.IGNORECASE
 )
+_RESULT_WORD = re.compile(
+    r"^-o$|(?<![a-z])(out|output|result|log|checkpoint|ckpt|metric|score|pred|prediction|report|stat|summary)s?"
+    r"(?![a-z])",
+    re.IGNORECASE,
+)
+_INPUT_WORD = re.compile(
+    r"^-i$|conf|cfg|(?<![a-z])(in|input|data|dataset|corpus|h?param|setting|from|source|src|prompt)s?(?![a-z])"
+    r"|(?<![a-z])(train|val|valid|validation|eval|test)([-_](file|path|set)s?$|$|\.(csv|tsv|jsonl?|txt|parquet)$)",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +80,23 @@ class NamedFile:
         name = os.path.basename(self.path)
         is_shell_script = name.rpartition(".")[2] in _SHELLS
         return is_shell_script or bool(_CONFIG_WORD.search(f"{self.option} {name}"))
+
+    def is_named_as_result(self, folder: str) -> bool:
+        """Return whether the option suggests an output, or else the path below the working ``folder`` does.
+
+        That holds for ``--results a.json`` and ``out/a.json``, but not for ``--params out/a.json``.
+        """
+        if self.is_named_as_output:
+            return True
+        if _CONFIG_WORD.search(self.option) or (self.is_named_as_data and self.option):
+            return False
+        return any(map(_RESULT_WORD.search, [self.option, os.path.relpath(self.path, folder)]))
+
+    @property
+    def is_named_as_data(self) -> bool:
+        """Whether the option, or the name of a file without one, suggests an input, as ``--data`` does."""
+        name = self.option or os.path.basename(self.path)
+        return bool(_INPUT_WORD.search(name)) and not (_RESULT_WORD.search(name) or _OUTPUT_WORD.search(name))
 
     @property
     def may_be_output(self) -> bool:
@@ -195,6 +222,16 @@ def list_data_paths(command: Sequence[str], folder: str) -> list[str]:
         if is_argument and path.isprintable() and not (is_other or holds_folder):
             paths.append(path)
     return paths
+
+
+def list_input_paths(command: Sequence[str], folder: str) -> list[str]:
+    """Return those of ``list_data_paths`` that are named as inputs, as in ``--data rows.csv``."""
+    data_paths = list_data_paths(command, folder)
+    named = [
+        NamedFile(path=os.path.normpath(os.path.join(folder, value)), option=option)
+        for option, value in _list_arguments(command, folder)
+    ]
+    return [file.path for file in named if file.path in data_paths and file.is_named_as_data]
 
 
 def _list_arguments(command: Sequence[str], folder: str) -> list[tuple[str, str]]:

@@ -87,6 +87,12 @@ def is_unfrozen(key: str) -> bool:
     return os.path.isabs(key) or key.startswith(_PACKAGE_PREFIX)
 
 
+def may_be_only_touched(recorded: str, digest: str) -> bool:
+    """Return whether two digests are those of a large file with the same size, and so prove no edit."""
+    recorded_size, separator, _ = recorded.partition(":")
+    return bool(separator) and digest.startswith(recorded_size + separator)
+
+
 def _list_own_distributions(search_path: Sequence[str]) -> Iterator[importlib.metadata.Distribution]:
     """Yield the distributions that were installed from a path or URL (PEP 610)."""
     for distribution in importlib.metadata.distributions(path=list(search_path)):

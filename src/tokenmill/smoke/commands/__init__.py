@@ -14,6 +14,8 @@ The command runs under tokenmill's ordinary workers, which get SLURM's variables
     Watches one start of a script, and decides when the time limit comes.
 ``progress``, ``written_files``, ``failures``
     The evidence: step numbers in the output, changed files, and the error of a failed command.
+``protection``, ``leftovers``
+    Keep copies of existing weights, and keep the real run from resuming from the test's.
 """
 
 __all__: list[str] = []

@@ -1,7 +1,8 @@
-"""Undo what a smoke test does to checkpoints, so that the real run starts as it would without the test.
+"""Keep a smoke test from destroying weights, and its own files out of the real run's way.
 
-The tested command writes where it always does. So existing weights are copied before the test and put back
-after it, and the test's own checkpoints are moved into a hidden folder. No file is deleted.
+The tested command writes where it always does, and other jobs may write there at the same time. So only
+files that are known to be the test's are moved, into a hidden folder. That folder also gets the earlier
+version of the weights that have changed. Nothing is put back, since the new version may be another job's.
 """
 
 import contextlib
@@ -32,13 +33,16 @@ class SetAside:
     def move(self, path: str) -> None:
         """Move a path, which may be relative to the working folder, if it exists."""
         source = os.path.normpath(os.path.join(self._working_dir, path))
-        if not os.path.lexists(source):
-            return
+        if os.path.lexists(source):
+            self.store(source, source)
+            self.paths.append(path)
+
+    def store(self, file: str, original: str) -> None:
+        """Move a file into the hidden folder, under the name of the absolute path ``original``."""
         self.folder = self.folder or tempfile.mkdtemp(prefix=".smoke-test-", dir=self._working_dir)
-        target = os.path.join(self.folder, source.removeprefix(self._working_dir + os.sep).lstrip(os.sep))
+        target = os.path.join(self.folder, original.removeprefix(self._working_dir + os.sep).lstrip(os.sep))
         os.makedirs(os.path.dirname(target), exist_ok=True)
-        shutil.move(source, target)
-        self.paths.append(path)
+        shutil.move(file, target)
 
 
 class WeightsBackup:
@@ -71,13 +75,11 @@ class WeightsBackup:
                 self._free_bytes -= num_bytes
         return path in self._copies
 
-    def restore(self, aside: SetAside) -> list[str]:
-        """Put back the weights that have changed, remove the copies, and return the restored paths."""
+    def keep_changed(self, aside: SetAside) -> list[str]:
+        """Keep the copies of the changed weights, remove the others, and return the changed paths."""
         changed = [path for path, stamp in self._stamps.items() if _read_stamp(path) != stamp]
         for path in changed:
-            aside.move(path)
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            shutil.move(self._copies[path], path)
+            aside.store(self._copies[path], path)
         shutil.rmtree(self._folder)
         return changed
 

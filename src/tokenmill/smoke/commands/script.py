@@ -8,7 +8,6 @@ import functools
 import os
 import shlex
 import signal
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -21,6 +20,7 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.smoke.capacity import fits_here
 from tokenmill.smoke.commands import nodes
 from tokenmill.smoke.commands.failures import CommandFailure
+from tokenmill.smoke.commands.leftovers import record_leftovers
 from tokenmill.smoke.commands.progress import compare_outputs, list_lines, quote_lines, quote_restart
 from tokenmill.smoke.commands.protection import SetAside, WeightsBackup
 from tokenmill.smoke.commands.size import ScriptSize, choose_small_size, find_full_size, resize_job
@@ -35,8 +35,6 @@ _USUAL_START_SECONDS = 60.0
 _MAX_START_SECONDS = 300.0
 _IMPORT_SECONDS = 20.0
 """Time that a rank gets for importing its framework, if it has a core to itself."""
-_MAX_CLOCK_SKEW_NS = 2_000_000_000
-"""Maximum lag of a new file's time behind this machine's clock."""
 _MAX_NAMED_FILES = 5
 _NUM_LAST_LINES = 4
 _LONGER = "--smoke-seconds N lets each start run for N seconds"
@@ -93,14 +91,15 @@ class ScriptTest:
         backup = WeightsBackup(self._config.working_dir, protected, folder)
         if uncopied := [path for path in named if path in backup.uncopied]:
             self._announce(f"these weights get no backup, since they are too large: {_name_files(uncopied)}")
-        folders_before = self._search.list_folders()
-        start_ns = time.time_ns() - _MAX_CLOCK_SKEW_NS
+        unused_outputs = self._search.list_unused_outputs()
+        earlier_matches = self._search.list_matches()
         try:
             self._test_sizes(size, folder)
         finally:
-            new_checkpoints = self._search.list_new_checkpoints(files_before, folders_before, start_ns)
-            self._restore_checkpoints(new_checkpoints, backup)
-        self._report_files(files_before)
+            self._set_aside(self._search.list_own_checkpoints(unused_outputs, earlier_matches), backup)
+            changed = self._search.list_changed(files_before)
+            record_leftovers(self._config, self._search.select_checkpoints(changed))
+        self._report_files(files_before, backup)
 
     def _test_sizes(self, size: ScriptSize, folder: str) -> None:
         """Test the script at a small size, and at its full size if it seems to need that."""
@@ -117,33 +116,42 @@ class ScriptTest:
             )
         self._report_size(size)
 
-    def _restore_checkpoints(self, new_checkpoints: list[str], backup: WeightsBackup) -> None:
-        """Move the test's checkpoints out of the real run's way, and put the earlier ones back."""
+    def _set_aside(self, own_checkpoints: list[str], backup: WeightsBackup) -> None:
+        """Move the test's checkpoints out of the real run's way, and keep the copies of changed weights."""
         aside = SetAside(self._config.working_dir)
-        for path in new_checkpoints:
+        for path in own_checkpoints:
             aside.move(path)
-        if restored := backup.restore(aside):
-            self._report.changes.append(f"earlier weights were put back: {_name_files(restored)}")
         if aside.paths:
             self._report.changes.append(
                 f"the test's checkpoints were moved to {aside.folder}: {_name_files(aside.paths)}"
             )
+        earlier = SetAside(self._config.working_dir)
+        if changed := backup.keep_changed(earlier):
+            self._report.warnings.append(
+                "the script or another job has overwritten or deleted these weights: "
+                f"{_name_files(changed)}. Their earlier versions are in {earlier.folder}"
+            )
 
-    def _report_files(self, files_before: FileTimes) -> None:
+    def _report_files(self, files_before: FileTimes, backup: WeightsBackup) -> None:
         """Report the files that still differ from those before the test."""
         changed = self._search.list_changed(files_before)
         if new_files := [path for path in changed if path not in files_before]:
             self._report.shown.append(f"these files are new since the test began: {_name_files(new_files)}")
-        altered = [path for path in changed if path in files_before] + self._search.list_deleted(files_before)
-        weights = self._search.select_checkpoints(altered)
-        if weights:
-            self._report.problems.append(
-                f"weights without a backup were OVERWRITTEN or DELETED: {_name_files(weights)}\n"
-                "restore or delete them before the real run"
+        if leftovers := self._search.select_checkpoints(new_files):
+            self._report.warnings.append(
+                "delete these weights before the real run, unless another job wrote them: "
+                f"{_name_files(leftovers)}"
             )
+        altered = [path for path in changed if path in files_before] + self._search.list_deleted(files_before)
+        if lost := [path for path in altered if path in backup.uncopied]:
+            self._report.problems.append(
+                "the script or another job has OVERWRITTEN or DELETED weights that have no backup: "
+                f"{_name_files(lost)}\nif the script saves there, restore or delete them before the real run"
+            )
+        weights = self._search.select_checkpoints(altered)
         if others := [path for path in altered if path not in weights]:
             self._report.warnings.append(
-                f"like its real run, the script changed or deleted these files: {_name_files(others)}"
+                f"the script or another job has changed or deleted these files: {_name_files(others)}"
             )
 
     def _test_at_size(self, size: ScriptSize, run_url: str) -> CommandFailure | None:

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 
 from tokenmill.executors.frozen.scripts import list_output_paths
 from tokenmill.mapping.script import ScriptConfig
-from tokenmill.storage.fingerprints import list_folder
 
 __all__: list[str] = []
 
@@ -55,28 +54,36 @@ class FileSearch:
         """Return the files of ``earlier`` that no longer exist."""
         return sorted(path for path in earlier if not os.path.lexists(os.path.join(self._folder, path)))
 
-    def list_folders(self) -> set[str]:
-        """Return the folders that exist now."""
-        paths = itertools.islice(self._walk(), _MAX_ENTRIES)
-        return {self._shorten(path) for path in paths if os.path.isdir(path)}
+    def list_unused_outputs(self) -> list[str]:
+        """Return the paths after options such as ``--output_dir`` that are missing, or are empty folders."""
+        paths = [os.path.join(self._folder, path) for path in self._output_paths if path]
+        return [
+            self._shorten(path)
+            for path in paths
+            if not os.path.lexists(path) or (os.path.isdir(path) and not os.listdir(path))
+        ]
 
-    def list_new_checkpoints(self, files: FileTimes, folders: set[str], start_ns: int) -> list[str]:
-        """Return the checkpoints that were created since some files and folders were listed at ``start_ns``.
+    def list_matches(self) -> list[str]:
+        """Return the paths that match ``--checkpoint``."""
+        return sorted(map(self._shorten, self._match_pattern()))
 
-        For a checkpoint in a new folder, that folder is returned, since a script may resume from the rest.
+    def list_own_checkpoints(self, unused_outputs: list[str], earlier_matches: list[str]) -> list[str]:
+        """Return the new checkpoints in the places that the command declares as its own.
+
+        The arguments are the results of ``list_unused_outputs`` and ``list_matches`` before the test. Of an
+        output folder with weights, all entries are returned, since a script may resume from the rest.
         """
-
-        def is_new(path: str) -> bool:  # the search has limits, so it may have missed an old file
+        own = [path for path in self.list_matches() if path not in earlier_matches]
+        files = self.read_times()
+        for path in unused_outputs:
+            if not self._select_weights(files, [path]):
+                continue
             full_path = os.path.join(self._folder, path)
-            statuses = [os.lstat(full_path), *list_folder(full_path).statuses.values()]
-            return all(status.st_ctime_ns >= start_ns for status in statuses)
-
-        new_folders = sorted(self.list_folders() - folders)
-        checkpoints = set()
-        for path in self.select_checkpoints([path for path in self.read_times() if path not in files]):
-            parents = [folder for folder in new_folders if path.startswith(folder + os.sep)]
-            checkpoints.add(next(filter(is_new, [*parents, path]), ""))
-        return sorted(checkpoints - {""})
+            if os.path.isdir(full_path):
+                own += [os.path.join(path, name) for name in os.listdir(full_path)]
+            else:
+                own.append(path)
+        return sorted(set(own))
 
     def select_checkpoints(self, paths: list[str]) -> list[str]:
         """Return the paths that belong to ``--checkpoint``, or that are named like files of weights."""
