@@ -127,13 +127,18 @@ class RowText:
     def _columns_with_numbers(self) -> set[str | int]:
         return {cell.address[0] for cell in self.joined_cells if type(cell.value) is not str}
 
-    def describe_other_content(self, *, with_empty_columns: bool = True) -> str:
+    @property
+    def system_prompts(self) -> list[str]:
+        """The texts of the row's system messages."""
+        return [cell.text for cell in self.cells if cell.kind == "system"]
+
+    def describe_other_content(self, *, with_empty_columns: bool = True, with_system: bool = True) -> str:
         """Describe the content that can distinguish two rows with equal texts.
 
         This is the positions of the empty text columns, the system messages, the arguments of tool calls, and
         the attachments.
         """
-        other_content = [cell.text for cell in self.cells if cell.kind == "system"]
+        other_content = self.system_prompts if with_system else []
         other_content += [cell.text for cell in self._all_cells if cell.kind in ("argument", "attachment")]
         keys = self._layout.text_from
         empty_indices = []

@@ -17,7 +17,9 @@ from tokenmill.data.dedup.order import PriorityConfig
 from tokenmill.data.document import Document
 from tokenmill.data.readers import read_documents
 from tokenmill.data.text.plain import plain
+from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.ledger import JobFolder
 
 Step = tuple[Callable[[Any, Task], None], Any, str]
 Deduplicate = Callable[..., list[Document]]
@@ -183,6 +185,37 @@ def test_conversations_with_different_system_prompts_are_not_duplicates(
     chats = [converse(f"Label the {topic}.", STORY, "No.") for topic in ("spam", "satire", "spam")]
     rows = [{"text": chat, "number": number} for number, chat in enumerate(chats)]
     assert [document.metadata["number"] for document in deduplicate(name, rows)] == [0, 1]
+
+
+def test_signatures_that_ignore_system_prompts_are_continued_but_never_mixed_with_newer_ones(
+    tmp_path: Path,
+    make_task: Callable[..., Task],
+    whole: Callable[..., tuple[Piece, ...]],
+    port_files: Callable[[Task, str], list[Path]],
+) -> None:
+    def sign(job: str, text: Any, shard: int = 0) -> tuple[Task, Path]:
+        (tmp_path / "in.jsonl").write_text(json.dumps({"text": text}) + "\n")
+        task = make_task(job, shard=shard, num_shards=2, documents=whole(tmp_path / "in.jsonl"))
+        run_hashes(ExactConfig(), task)
+        return task, port_files(task, "signatures")[0]
+
+    def count_matches(signatures: Path) -> float:
+        task = make_task(
+            f"pairs-{len(list(tmp_path.iterdir()))}", signatures=whole(signatures), index=whole(old)
+        )
+        run_buckets(BucketsConfig(index="index"), task)
+        return task.counters.values["buckets/matches"]
+
+    # Make the file of 0.8: the hash of the turns alone, and zeros in place of the header's rule.
+    chat = converse("Be brief.", STORY, "No.")
+    old_task, old = sign("old", chat[1:])
+    old.write_bytes(old.read_bytes()[:20] + bytes(4) + old.read_bytes()[24:])
+    JobFolder(old_task.job_url).commit({"shard": 0, "outputs": old_task.outputs})
+
+    assert count_matches(sign("old", chat, shard=1)[1]) == 1
+    assert count_matches(sign("plain", chat[1:])[1]) == 1
+    with pytest.raises(FormatError, match="leave out system prompts"):
+        count_matches(sign("new", chat)[1])
 
 
 TABLES = {

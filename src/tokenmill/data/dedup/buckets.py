@@ -9,7 +9,7 @@ The index of earlier documents is streamed past the rows of a step. If it were h
 crawl would add both steps and files, and the files opened would grow with the square of the crawls.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,7 +20,15 @@ from tokenmill import storage
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, forest
-from tokenmill.data.dedup.signatures import Band, Ids, Rows, SignatureFile, SignatureFiles
+from tokenmill.data.dedup.signatures import (
+    Band,
+    Ids,
+    Rows,
+    SignatureFile,
+    SignatureFiles,
+    SystemPrompts,
+    combine_system_prompts,
+)
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.errors import FormatError
 from tokenmill.native import compiled
@@ -63,6 +71,7 @@ def run_buckets(config: BucketsConfig, task: Task) -> None:
     files = SignatureFiles(pieces_of(task, config.signatures))
     index = pieces_of(task, config.index) if config.index else ()
     check_index(files.settings, index)
+    check_system_prompts(files.system_prompts, index)
     pair_arrays = [np.empty((0, 2), files.numbering.dtype)]
     num_matches = 0
     for band, first, last in ranges(files, task.shard.index, task.num_shards, config.memory_bytes):
@@ -249,6 +258,15 @@ def settings_of(piece: Piece) -> int:
     with storage.open_input(piece.url) as file:
         settings: int = SignatureFile(file, piece.url).settings
     return settings
+
+
+def check_system_prompts(signed: Mapping[str, SystemPrompts], index: Sequence[Piece]) -> SystemPrompts:
+    """Return how signature files and an index treat system prompts, or raise FormatError if they differ."""
+    by_file = dict(signed)
+    for piece in index:
+        with storage.open_input(piece.url) as file:
+            by_file[piece.url] = SignatureFile(file, piece.url).system_prompts
+    return combine_system_prompts(by_file)
 
 
 def check_index(settings: int, index: tuple[Piece, ...]) -> None:

@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.dedup.buckets import check_index, index_rows, pairs_of
+from tokenmill.data.dedup.buckets import check_index, check_system_prompts, index_rows, pairs_of
 from tokenmill.data.dedup.clusters import to_owners, write_clusters
 from tokenmill.data.dedup.components import components, forest
 from tokenmill.data.dedup.order import PriorityConfig
@@ -58,6 +58,7 @@ def cluster_in_gang(
     source = reader.input or (document_inputs[0] if len(document_inputs) == 1 else "")
     pieces = share_of(pieces_of(task, source), world.rank, world.world_size)
     signed = sign_pieces(task, pieces, reader, hasher, priority)
+    check_system_prompts({task.job.name: signed.system_prompts}, index)
     task.tell(f"signatures of {len(signed.documents):,} documents computed")
     if saves_signatures:
         with task.output(f"signatures/{task.rank:05d}.table") as output:

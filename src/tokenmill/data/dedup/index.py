@@ -22,6 +22,7 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import (
     check_index,
+    check_system_prompts,
     concatenate_bands,
     merge_sorted,
     ranges,
@@ -86,6 +87,7 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
         )
     source = SignatureFiles(signatures or index)
     check_index(source.settings, index)
+    system_prompts = check_system_prompts(source.system_prompts, index)
     leaving = pieces_of(task, config.leaving) if signatures and config.scope == "survivors" else ()
     dropped = _dropped_bits(leaving, source.numbering.total)
     per_band: list[list[Band]] = [[] for _ in range(source.num_bands)]
@@ -104,7 +106,13 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
     bands = [concatenate_bands(parts, has_checks=source.has_checks) for parts in per_band]
     # An index is a signature file without documents.
     no_rows = np.empty((0, 4), np.uint64)
-    signed = Signatures(settings=source.settings, bands=bands, documents=no_rows, runs=no_rows[:, :3])
+    signed = Signatures(
+        settings=source.settings,
+        bands=bands,
+        documents=no_rows,
+        runs=no_rows[:, :3],
+        system_prompts=system_prompts,
+    )
     with task.output(f"index/{task.shard_name}.table") as output:
         write_signatures(output, signed)
     task.counters.add("index/hashes", sum(len(band.hashes) for band in bands))

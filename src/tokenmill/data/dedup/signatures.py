@@ -4,7 +4,7 @@ The hashing jobs of deduplication write these files, and the later jobs read ran
 
 Version 1, little-endian, 64-bit numbers unless noted::
 
-    header      magic TMBANDS, version, bands, flags; digest of the settings, documents, runs
+    header      magic TMBANDS, version, bands, flags, system prompts; digest of the settings, documents, runs
     counts      rows of each band
     runs        first key, last key, number of documents: one run per piece of the input
     documents   key, priority, hash of the text, hash of the name; ascending keys within a run
@@ -20,9 +20,10 @@ arrays, and they do not depend on the sharding.
 """
 
 import bisect
+import enum
 import itertools
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
@@ -51,6 +52,33 @@ KEY, PRIORITY, TEXT, NAME = range(4)
 """Indices of the columns in the table of documents."""
 
 
+class SystemPrompts(enum.IntEnum):
+    """The treatment of conversations' system prompts in a file's hashes."""
+
+    IGNORED = 0
+    """The documents may have some, but they were left out, as in all files from before 0.9."""
+    ABSENT = 1
+    HASHED = 2
+
+
+def combine_system_prompts(by_file: Mapping[str, SystemPrompts]) -> SystemPrompts:
+    """Return how several files together treat system prompts.
+
+    Raises:
+        FormatError: one file has hashed system prompts and another ignores them, so duplicates would stay.
+    """
+    files = {rule: name for name, rule in by_file.items() if rule != SystemPrompts.ABSENT}
+    if len(files) > 1:
+        raise FormatError(
+            "signatures from before tokenmill 0.9 leave out system prompts, so they cannot be compared with "
+            "newer ones of conversations that have a system prompt",
+            where=files[SystemPrompts.IGNORED],
+            fix="repeat the command that made these signatures with -o NEW_FOLDER, and use that run in its "
+            "place, as in --earlier NEW_FOLDER",
+        )
+    return next(iter(files), SystemPrompts.ABSENT)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Band:
     """Rows of one band, by ascending hash."""
@@ -73,6 +101,7 @@ class Signatures:
     """[documents, 4]: key, priority, hash of the text, hash of the name."""
     runs: Rows
     """[runs, 3]: first key, last key, number of documents."""
+    system_prompts: SystemPrompts = SystemPrompts.IGNORED
 
 
 def write_signatures(sink: ByteSink, signed: Signatures) -> None:
@@ -83,7 +112,7 @@ def write_signatures(sink: ByteSink, signed: Signatures) -> None:
         flags |= _HAS_CHECKS
     if len(signed.documents):
         flags |= _HAS_NUMBERS
-    head = (_MAGIC, VERSION, len(signed.bands), flags, 0)
+    head = (_MAGIC, VERSION, len(signed.bands), flags, signed.system_prompts)
     sink.write(_HEADER.pack(*head, signed.settings, len(signed.documents), len(signed.runs)))
     counts = np.array([len(band.hashes) for band in signed.bands], "<u8")
     for part in (counts, signed.runs, signed.documents):
@@ -102,6 +131,7 @@ class SignatureFile:
 
     Attributes:
         settings: digest of the settings.
+        system_prompts: how system prompts have entered the hashes.
         counts: the number of rows in each band.
         runs: [runs, 3]: first key, last key, number of documents.
 
@@ -116,7 +146,7 @@ class SignatureFile:
         head = file.read(_HEAD_BYTES)
         if len(head) < _HEADER.size or not head.startswith(_MAGIC):
             raise FormatError("the file is not a signature file", where=where, got=repr(head[:8]))
-        _, version, num_bands, self._flags, _, self.settings, self.num_documents, num_runs = (
+        _, version, num_bands, self._flags, prompts, self.settings, self.num_documents, num_runs = (
             _HEADER.unpack_from(head)
         )
         if version > VERSION:
@@ -134,6 +164,7 @@ class SignatureFile:
         if len(tables) < table_bytes:
             raise FormatError("a signature file is truncated", where=where, got=f"{len(tables)} bytes")
         self.counts: list[int] = np.frombuffer(tables, "<u8", num_bands).tolist()
+        self.system_prompts = SystemPrompts(prompts) if any(self.counts) else SystemPrompts.ABSENT
         self.runs: Rows = np.frombuffer(tables, "<u8", 3 * num_runs, 8 * num_bands).reshape(-1, 3)
         self._documents_at = _HEADER.size + table_bytes
         # Compute the offset of each band. A document takes 32 bytes, and a band has its fences and then its
@@ -284,6 +315,7 @@ class SignatureFiles:
 
     Attributes:
         settings: digest of the settings.
+        system_prompts: for each file's URL, how system prompts have entered its hashes.
         num_bands: the number of bands, or 1 if there are no files.
         rows: the number of rows in all bands and files.
         has_checks: whether hashes have 128 bits.
@@ -297,6 +329,7 @@ class SignatureFiles:
         self._pieces = pieces
         runs: list[Rows] = []
         self.settings = 0
+        self.system_prompts: dict[str, SystemPrompts] = {}
         self.num_bands = 1
         self.rows = 0
         self.has_checks = False
@@ -311,6 +344,7 @@ class SignatureFiles:
                     "a new name in the recipe, so that it makes all of them again",
                 )
             self.settings = signed.settings
+            self.system_prompts[piece.url] = signed.system_prompts
             self.num_bands = len(signed.counts)
             self.has_checks = self.has_checks or signed.has_checks
             self.rows += sum(signed.counts)

@@ -7,13 +7,15 @@ and the sort keys by which survivors are chosen, and sorts each band by hash.
 import itertools
 import zlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill import storage
 from tokenmill.data.dedup.order import PriorityConfig, SortKeys, hash_contents, runs_of
-from tokenmill.data.dedup.signatures import Band, Rows, Signatures
+from tokenmill.data.dedup.signatures import Band, Rows, SignatureFile, Signatures, SystemPrompts
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import parse_flat_lines
@@ -23,6 +25,7 @@ from tokenmill.data.row_text import RowText
 from tokenmill.data.task_reading import keep_rows
 from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.ledger import open_job_folder
 
 __all__: list[str] = []
 
@@ -92,6 +95,7 @@ def sign_pieces(
     sort_keys = SortKeys(priority)
     ends: list[int] = []
     compares_text = task.job.config.get("by") not in ("id", "url")
+    other_content = _OtherContent(task, account)
 
     def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
@@ -103,7 +107,7 @@ def sign_pieces(
         hashes = table.reserve(len(sort_keys), len(batch))
         text_hashes, is_hashed = _hash_batch(hasher, batch, hashes)
         if compares_text:
-            _hash_other_content(batch, hashes, account)
+            other_content.add_to_hashes(batch, hashes)
         if is_hashed.all():
             sort_keys.extend(batch, text_hashes[:, 0])
             return 0
@@ -120,7 +124,8 @@ def sign_pieces(
     task.counters.add(f"signatures/{hasher.unhashed}", num_skipped)
     if priority.by:
         task.counters.add("signatures/without_priority", sort_keys.without_priority)
-    return sort_signatures(hasher, table.rows(len(sort_keys)), sort_keys.rows(), ends)
+    signatures = sort_signatures(hasher, table.rows(len(sort_keys)), sort_keys.rows(), ends)
+    return replace(signatures, system_prompts=other_content.system_prompts)
 
 
 def _hash_batch(hasher: Hasher, batch: Sequence[Document], hashes: Rows) -> tuple[Rows, NDArray[np.bool_]]:
@@ -142,20 +147,48 @@ def _hash_batch(hasher: Hasher, batch: Sequence[Document], hashes: Rows) -> tupl
     return text_hashes, is_hashed
 
 
-def _hash_other_content(batch: Sequence[Document], hashes: Rows, account: Account) -> None:
-    """Make the hashes of table rows differ if they have other system messages, images or tool calls.
+class _OtherContent:
+    """Makes the hashes of table rows differ if they have other system messages, images or tool calls.
 
     A job that returns the user's table also distinguishes the rows (x, "") and ("", x). In a corpus these
     count as the same text.
     """
-    if type(batch) is DocumentColumns and not (batch.row_layout and batch.row_layout.text_from):
-        return
-    for index, document in enumerate(batch):
-        layout = document.row_layout
-        if layout is None or not layout.text_from or not (layout.is_whole or account.has_text_cells()):
+
+    def __init__(self, task: Task, account: Account) -> None:
+        self._task = task
+        self._account = account
+        self.system_prompts = SystemPrompts.ABSENT
+
+    def add_to_hashes(self, batch: Sequence[Document], hashes: Rows) -> None:
+        """Change the band hashes of a batch's rows by their other content."""
+        if type(batch) is DocumentColumns and not (batch.row_layout and batch.row_layout.text_from):
+            return
+        for index, document in enumerate(batch):
+            layout = document.row_layout
+            if not (layout and layout.text_from and (layout.is_whole or self._account.has_text_cells())):
+                continue
+            row = RowText(document)
+            if self.system_prompts == SystemPrompts.ABSENT and row.system_prompts:
+                self.system_prompts = _find_rule_of_job(self._task)
+            content = row.describe_other_content(
+                with_empty_columns=layout.is_whole, with_system=self.system_prompts == SystemPrompts.HASHED
+            )
+            if content:
+                hashes[index] ^= np.uint64(zlib.crc32(content.encode()))
+
+
+def _find_rule_of_job(task: Task) -> SystemPrompts:
+    """Return how the finished shards of a job treat system prompts, since all its shards must agree."""
+    outputs = (output for commit in open_job_folder(task).commits() for output in commit["outputs"])
+    for output in outputs:
+        url = storage.join(task.job_url, output["path"])
+        if not output["name"].startswith("signatures/") or not storage.exists(url):
             continue
-        if content := RowText(document).describe_other_content(with_empty_columns=layout.is_whole):
-            hashes[index] ^= np.uint64(zlib.crc32(content.encode()))
+        with storage.open_input(url) as file:
+            rule = SignatureFile(file, url).system_prompts
+        if rule != SystemPrompts.ABSENT:
+            return rule
+    return SystemPrompts.HASHED
 
 
 def _order_stably(column: Rows) -> NDArray[np.intp]:
