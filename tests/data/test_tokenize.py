@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tokenmill.data.code.layout import RepositoryLayout
+from tokenmill.data.code.parts import join_files
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.heldout import choose_heldout, is_heldout
 from tokenmill.data.tokenize import (
@@ -540,3 +542,21 @@ def test_large_job_that_keeps_texts_in_utf8_writes_the_same_shards_and_counters(
     monkeypatch.setattr("tokenmill.data.tokenize._MIN_KERNEL_BYTES", 0)
     assert tokenize("large") == expected
     assert joined_batches
+
+
+def test_repository_with_much_of_a_small_corpus_is_not_held_out(tmp_path: Path) -> None:
+    names = [name for name in map(str, range(200)) if is_heldout(f"{name}#part=0", 0.05)]
+    files = [
+        Document(id=f"{name}/a.py", text=text, metadata={"repository": name, "path": "a.py"})
+        for name, text in zip(names, ["x = 1\n" * 100, "y = 2\n"], strict=False)
+    ]
+    path = documents_file(tmp_path, [join_files([file], 0) for file in files])
+    training = task_for(tmp_path / "tokenizer", documents=[path])
+    run_train(
+        TrainTokenizerConfig(vocab_size=300, special_tokens=(END_TOKEN, "<repo_name>", "<file_sep>")),
+        training,
+    )
+    tokenizer_file = output(training, "tokenizer/tokenizer.json")
+    task = task_for(tmp_path / "tokens", documents=[path], tokenizer=[tokenizer_file])
+    run(TokenizeConfig(heldout_share=0.05, repositories=RepositoryLayout()), task)
+    assert [task.counters.values[f"{port}_documents"] for port in ("train", "heldout")] == [1, 1]

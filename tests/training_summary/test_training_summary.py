@@ -597,13 +597,11 @@ def test_training_summary_attributes_filters_and_opt_out_checks_to_each_source_r
 @pytest.mark.slow
 def test_code_dataset_is_named_by_its_input_glob_with_or_without_an_earlier_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    outputs = []
     for name, options in {"one": (), "two": ("--set", "inputs.earlier=one")}.items():
         (tmp_path / "trees" / name).mkdir(parents=True)
         (tmp_path / "trees" / name / "pyproject.toml").write_text('[project]\nlicense = "MIT"\n')
         (tmp_path / "trees" / name / "a.py").write_text(f"def {name}(value):\n    return {name} * value\n")
         words = ("--run-dir", name, "--set", "inputs.code=trees/*", *options)
-        outputs.append(call("run", "code", *words, "--executor", "local"))
+        call("run", "code", *words, "--executor", "local")
         routes = list_routes(folders_of(str(tmp_path / name))["join"], "documents")
         assert [route.name for route in routes] == ["trees/*"]
-    assert "Documents are held out whole" in outputs[0]

@@ -26,6 +26,9 @@ __all__ = ["choose_heldout", "is_chosen", "is_heldout"]
 
 _DOCUMENTS_PER_HELDOUT = 10  # filling up a minimum holds out at most 1 in 10 documents of a small corpus
 _MAX_GROUP_CHARACTERS = 1 << 22
+_MAX_DOCUMENT_SHARE = 0.1
+_SMALL_CORPUS_CHARACTERS = 100_000_000
+"""From this size on, no source file or part of a repository has over a tenth of a corpus."""
 _Batch = TypeVar("_Batch", bound=Sequence[Document])
 
 
@@ -69,6 +72,28 @@ def choose_heldout(
         if num_heldout < minimum:
             trained_ids.update(itertools.compress(ids, ~heldout))
         yield batch, encoded, heldout
+
+
+def train_on_large_documents(
+    chosen: Iterator[tuple[_Batch, Encoded, NDArray[np.bool_]]], share: float
+) -> Iterator[tuple[_Batch, Encoded, NDArray[np.bool_]]]:
+    """Pass on the results of ``choose_heldout`` for a whole corpus, but hold out no very large document.
+
+    In a small corpus of code, one repository may be half of the text.
+    """
+    first_batches = []
+    num_characters = 0
+    for batch, encoded, heldout in chosen:
+        lengths = np.array([len(document.text) for document in batch], np.int64)
+        first_batches.append((batch, encoded, heldout, lengths))
+        num_characters += int(lengths.sum())
+        if num_characters >= _SMALL_CORPUS_CHARACTERS:
+            break
+    max_characters = max(_MAX_DOCUMENT_SHARE, 2 * share) * num_characters
+    for batch, encoded, heldout, lengths in first_batches:
+        yield batch, encoded, heldout & (lengths <= max_characters)
+    first_batches.clear()
+    yield from chosen
 
 
 def group_for_minimum(

@@ -17,7 +17,7 @@ from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.guard import report_skipped
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
-from tokenmill.data.wiki.reader import SENTENCES_KEY
+from tokenmill.data.wiki.reader import SENTENCES_KEY, refuse_lost_text
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
@@ -150,6 +150,7 @@ def report_reading(task: Task, account: Account) -> None:
     folder.report_files(task, account)
     folder.check_enough_is_left(task, account)
     folder.refuse_skipped_sources(task, account)
+    refuse_lost_text(task.job, account)
     num_broken = sum(account.broken.values())
     num_records = account.documents + sum(account.skipped.values()) + num_broken
     report_skipped(task, num_records=num_records, num_broken=num_broken)

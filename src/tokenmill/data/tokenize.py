@@ -26,7 +26,12 @@ from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field, list_file_indices
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.heldout import choose_heldout, group_for_minimum, without_heldout_copies
+from tokenmill.data.heldout import (
+    choose_heldout,
+    group_for_minimum,
+    train_on_large_documents,
+    without_heldout_copies,
+)
 from tokenmill.data.loss_spans import label_mask
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
 from tokenmill.data.removal_rules.later_jobs import without_removed
@@ -313,9 +318,13 @@ def _write_shards(
                 provenance=ProvenanceWriter(sources) if has_provenance else None,
             )
         encoded_batches = _encode_batches(task, config, tokenizer, batches)
-        for batch, encoded, heldout in choose_heldout(
+        chosen = choose_heldout(
             encoded_batches, config.heldout_share, config.min_heldout_documents, num_shards=task.num_shards
-        ):
+        )
+        # Only a small corpus has one shard.
+        if config.repositories and task.num_shards == 1 and not config.min_heldout_documents:
+            chosen = train_on_large_documents(chosen, config.heldout_share)
+        for batch, encoded, heldout in chosen:
             mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
             _add_chosen(outputs["train"], batch, encoded, mask, ~heldout)
             _add_chosen(outputs["heldout"], batch, encoded, mask, heldout)

@@ -6,15 +6,15 @@ The small models would train on the text that judges them, so the weights would 
 from tokenmill.errors import InputError
 from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.jobs.ports import role_of_entry
 
 __all__: list[str] = []
-
-_DESIGN_ENTRY = "tokenmill.training.mixing.design.run"
 
 
 def refuse_targets_in_sources(recipe: Recipe) -> None:
     """Raise InputError if a file is in both of the recipe inputs ``sources`` and ``targets``."""
-    if not any(job.entry == _DESIGN_ENTRY for job in recipe.jobs):
+    roles = [role_of_entry(job.entry).name for job in recipe.jobs if "targets" in job.inputs]
+    if "experiment" not in roles:
         return
     targets = _list_urls(recipe, "targets")
     if not targets:

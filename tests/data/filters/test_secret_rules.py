@@ -101,6 +101,12 @@ def test_password_of_plain_words_or_digits_is_redacted(path, form, value):
         ("a.py", 'password_hash = "sha256"; password_encoding = "cp1252"'),
         ("a.js", 'kind = hide ? "password" : "text"; labels = {password: "Enter a password"}'),
         ("a.py", 'password = "$DB_KEY"; ask("Password: ", "again"); password = ""; user = "ann"'),
+        (
+            "a.json",
+            '{"password": "Contraseña", "new": {"password": "密码"}, "nl": {"password": "Wachtwoord"}}',
+        ),
+        ("a.json", '{"forgotPassword": "Forgot it?", "oldPassword": "Kata sandi lama"}'),
+        ("a.py", 'ERR_PASSWORD = "must be at least 8 characters"; KEY_PASSWORD = "pw_field"'),
         ("a.css", ".sk-toggleable__label-arrow-before-hover-state {}"),
     ],
 )

@@ -83,3 +83,23 @@ def test_markup_spans_never_overlap_and_parsed_lines_rejoin_to_the_source_text()
 def test_unclosed_code_fence_ends_with_its_list_item_or_block_quote(stray):
     text = f"{stray}\nProse.\n```\nb\n```"
     assert [text[span.start : span.end] for span in find_spans(text)] == ["```\nb\n```"]
+
+
+@pytest.mark.parametrize(
+    "code", ["~~~c\nif (a) {\n}\n~~~", "~~~\nls\n~~~", "    if (a) {\n\n    }", "\tx = f(y)"]
+)
+def test_find_spans_returns_indented_code_and_code_between_tildes(code: str) -> None:
+    text = f"Run this.\n\n{code}\n\nIt works."
+    assert [text[span.start : span.end] for span in find_spans(text)] == [code.strip()]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Title\n~~~~~\nSome text.\n\nOther\n~~~~~\nMore text.",
+        "She left.\n\n~~~\n\nHe came.\n\n~~~\n\nThey met.",
+        "He wrote:\n\n    The sea is calm tonight;\n    The tide is full (at last).\n\nSo it was.",
+    ],
+)
+def test_underlines_dividers_and_indented_prose_are_no_code(text: str) -> None:
+    assert not find_spans(text)

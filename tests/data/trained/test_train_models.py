@@ -163,3 +163,14 @@ def test_trained_kenlm_model_gives_lower_perplexity_to_in_domain_text(
     empty = make_task("b", documents=whole(write(tmp_path / "b.jsonl.zst", ["", " \n"])))
     with pytest.raises(InputError, match="no text"):
         train_kenlm.run(config, empty)
+
+
+def test_classifier_learns_from_all_parts_of_a_sorted_input(
+    make_task: MakeTask, examples: dict[str, object], tmp_path: Path, whole: Callable[..., tuple[object, ...]]
+) -> None:
+    good = write(tmp_path / "sorted.jsonl.zst", ["aardvark aardvark"] * 50 + ["zeppelin zeppelin"] * 50)
+    task = make_task("a", good=whole(good), bad=examples["bad"])
+    train_classifier.run(train_classifier.TrainClassifierConfig(shape=SHAPE, most_documents=20), task)
+    assert task.counters.values["classifier/documents"] + task.counters.values["classifier/heldout"] == 40
+    assert b"aardvark" in output(task).read_bytes()
+    assert b"zeppelin" in output(task).read_bytes()

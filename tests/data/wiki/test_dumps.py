@@ -36,7 +36,7 @@ from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report import collect
 from tokenmill.recipes.budget.text import amount_of, reading_of
 from tokenmill.run_folder.jobs import plan
-from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
+from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task, Tolerance
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
@@ -366,3 +366,17 @@ def test_input_with_both_a_dump_and_its_parts_is_refused(tmp_path: Path) -> None
     assert len(files_of_paths([f"{tmp_path}/*.xml-p*"], "dump")) == 2
     with pytest.raises(InputError, match="same wiki dump twice"):
         files_of_paths([f"{tmp_path}/*"], "dump")
+
+
+def test_losing_most_sentences_to_templates_fails_unless_tolerated(
+    tmp_path: Path, whole: Whole, make_task: Callable[..., Task]
+) -> None:
+    text = "This sentence stays." + "\n\nIt means {{odd}} in words." * 60
+    (tmp_path / "a.xml").write_bytes(HEAD + page(1, revision(text)) + END)
+    account = Account()
+    assert len(list(read_documents(whole(tmp_path / "a.xml"), ReaderConfig(), account))) == 1
+    task = make_task("articles")
+    with pytest.raises(InputError, match=r"most sentences[\s\S]*articles.tolerance.broken_share=1"):
+        report_reading(task, account)
+    task.job = Job(name="articles", entry="x.y", tolerance=Tolerance(broken_share=1))
+    report_reading(task, account)

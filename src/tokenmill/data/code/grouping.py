@@ -34,8 +34,6 @@ __all__: list[str] = []
 
 _NUM_HASHES = 1 << 64
 _SORTED = "sorted"
-_MAX_QUIET_SHARE = 0.1
-"""In a job with one shard, a warning is reported if a document has more than this share of the text."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,25 +111,13 @@ def run_join(config: JoinFilesConfig, task: Task) -> None:
     low = _NUM_HASHES * task.shard.index // task.num_shards
     high = _NUM_HASHES * (task.shard.index + 1) // task.num_shards
     files = _sort(document for piece in task.inputs(_SORTED) for document in _read_range(piece, low, high))
-    largest = 0
-    total = 0
     with PortWriter(task, config.writer.port, config.writer) as writer:
         for _, repository_files in itertools.groupby(files, _group_key):
             task.counters.add("repositories", 1)
             for number, part in enumerate(_cut(repository_files, config.max_characters)):
-                joined = join_files(part, number)
-                writer.write(joined)
-                largest = max(largest, len(joined.text))
-                total += len(joined.text)
+                writer.write(join_files(part, number))
                 task.counters.add("files", len(part))
                 task.counters.add("parts", 1)
-    if task.num_shards == 1 and largest > _MAX_QUIET_SHARE * total:  # only a small corpus has one shard
-        task.warn(
-            f"One document has {largest / total:.0%} of the text. Documents are held out whole, so far more "
-            "than heldout_share may be held out, or nothing at all; see the chart 'Tokens' in the report for "
-            "the amounts. To train on all documents: --set heldout_share=0. For smaller documents: "
-            f"--set jobs.{task.job.name}.config.max_characters={max(1, config.max_characters // 10)}"
-        )
 
 
 def _group_key(document: Document) -> str:

@@ -58,8 +58,15 @@ _NO_PASSWORD = lazy_pattern(
     r"(?i)\$[{(]|\{\w*\}|\{\{|%[(sd]|<%|://|^[~.]*/|^--|^\W*$"
     r"|^(?:\$[\w:.]+|[%@]\w+[%@]|<.*>|\[.*\]|\{.*\}|[:@]\w+|pwd?|x+)$|^\D*pass(?:w|e\b|\b)\D*$"
     r"|^(?:str|string|text|hidden|required|optional|none|null|true|false|yes|no)(?:$|\|)"
+    r"|^(?:senha|wachtwoord|kennwort|salasana|paro(?:la|le|ol)|[gh]eslo|lozinka|adgangskode|kodeord|clave"
+    r"|contras[ei]n\w+):?$"
 )
 """Matches what stands in a password's place without being one: a reference, a label or a type."""
+_LABEL_PREFIX = lazy_pattern(
+    r"(?i)(?<![a-z])(?:err|msg|message|label|lbl|hint|title|prompt|forg[eo]t|invalid|wrong|incorrect|missing"
+    r"|enter(?!pr)|show|hide|field|param|column)[\w.-]*\Z"
+)
+"""Matches the start of a name whose value is a message or a field's name, as in ``ERR_PASSWORD``."""
 _LINE_END = lazy_pattern(r"[ \t]*(?:[\r\n<]|$)")
 _SETTINGS_LANGUAGES = ("Dockerfile", "INI", "Java Properties", "Shell", "XML", "YAML")
 _WORD = r"(?:[A-Z]?[a-z]+\d{0,3}|[A-Z]+\d{0,3}|\d{1,4})"
@@ -142,13 +149,22 @@ def _may_be_password(value: str) -> bool:
 
 
 def _is_plain_password(name: re.Match[str], match: re.Match[str], value: str, language: str) -> bool:
-    """Return whether a string is assigned to a name that ends in "password", whatever its characters are."""
+    """Return whether a string is assigned to a name that ends in "password", and is no label or message."""
     if not name[0].startswith(("password", "passwd", "passphrase")) or match["rest"] or not match["sign"]:
         return False
+    prefix = match.string[max(0, name.start() - 40) : name.start()]
+    if not value.isascii() or _LABEL_PREFIX.search(prefix):
+        return False
+    # KEY_PASSWORD may hold the password of a key, or the name of a setting such as "pw_field".
+    if prefix.lower().endswith(("key", "key_")) and re.fullmatch(r"[a-z]+(?:[_.][a-z]+)+", value):
+        return False
+    is_upper_case = match.string[name.start() : name.end()].isupper()
     if match["quote"]:
-        return _may_be_password(value)
+        # Several words are a text for the user, except in a constant such as DB_PASSWORD.
+        is_constant = is_upper_case and "=" in match["sign"] and not match["closing"]
+        return _may_be_password(value) and (is_constant or " " not in value)
     # Without quotes, only a whole value of a setting counts, since a word may also be prose or a variable.
-    is_variable = match["sign"] == "=" and match.string[name.start() : name.end()].isupper()
+    is_variable = match["sign"] == "=" and is_upper_case
     is_setting = language in _SETTINGS_LANGUAGES or is_variable
     ends_line = bool(_LINE_END.match(match.string, match.end()))
     return is_setting and ends_line and _is_literal(value) and _may_be_password(value)

@@ -169,6 +169,8 @@ class Account:
     """Whether a damaged document may be skipped."""
     keeps_wiki_holes: Callable[[], bool] = field(default=lambda: False, kw_only=True)
     """Whether a sentence of wikitext is kept even if the text of a template is missing from it."""
+    num_wiki_sentences: int = field(default=0, kw_only=True)
+    """The estimated number of sentences in the wiki articles that were read."""
     is_removed: Callable[[Document], bool] | None = None
     """Returns whether a removal request matches a document, so that the reader skips it.
 

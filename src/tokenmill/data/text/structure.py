@@ -1,11 +1,11 @@
 r"""Find the code, tables and formulas in a Markdown text, in linear time.
 
-Filters use these *spans* to keep rules for prose away from them. Code is fenced or between backticks, as in
-CommonMark. A table is two or more lines between bars. A formula is TeX between its usual delimiters. Dollar
-signs follow Pandoc's rule, so that prices are not taken for formulas.
+Filters use these *spans* to keep rules for prose away from them. Code is fenced, indented or between
+backticks, as in CommonMark. A table is two or more lines between bars. A formula is TeX between its usual
+delimiters. Dollar signs follow Pandoc's rule, so that prices are not taken for formulas.
 
-The scan jumps from one *mark* (a backtick, bar, dollar sign, backslash or brace) to the next, and calls that
-mark's reader to see whether a span starts there.
+The scan jumps from one *mark*, such as a backtick, a bar or a dollar sign, to the next, and calls that mark's
+reader to see whether a span starts there.
 
 >>> text = "Pay $5 or $6 for `row[0]`, where $x_{1}$ is\n```\nfirst()\n```"
 >>> [(span.kind, text[span.start : span.end]) for span in find_spans(text)]
@@ -13,7 +13,7 @@ mark's reader to see whether a span starts there.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from tokenmill.base.deferred import lazy_pattern
@@ -35,6 +35,16 @@ _MAX_ENVIRONMENT = 8000
 _TICKS = lazy_pattern("`+")
 _OPENING_FENCE = lazy_pattern(r"`{3,}[^`\n]*\n")
 _CLOSING_FENCE = lazy_pattern(r"\n[ \t]*(`{3,})[ \t]*(?=\r?\n|\Z)")
+_OPENING_TILDES = lazy_pattern(
+    r"(?:(~{3,}) ?[{.]{0,2}[a-z][\w+#-]*\}?|(?<=[\n:]\n)(~{3,}))[ \t]*\r?\n(?![\r\n])"
+)
+"""Matches a fence with a language, or after a blank line or a colon. Other tildes may underline a title."""
+_TILDE_LINE = lazy_pattern(r"\n[ \t]*(~{3,})[ \t]*(?=\r?\n|\Z)")
+_INDENTED = lazy_pattern(r"(?:\n++(?: {4}|\t)[^\n]*+)++")
+_CODE_LINE = lazy_pattern(
+    r"[{}]$|\);$|\w\(.*\):?$|^[\w.\[\]* ]{1,40} [-+*:]?= |^(?:>>>|\$) |^(?:#include|import|return|def)\b"
+)
+"""Matches a stripped line that looks like code, unlike the indented lines of a quotation or a poem."""
 _CONTAINER = lazy_pattern(r"^ *+(?:> *+|(?:[-*+]|[0-9]{1,9}[.)]) ++)++\Z", re.MULTILINE)
 """Matches the markers of block quotes and list items at the start of a line."""
 _NEXT_LINE = lazy_pattern(r"\n([^\r\n]*)\r?")
@@ -78,7 +88,7 @@ class Span(NamedTuple):
 
 def find_spans(text: str) -> list[Span]:
     """Return the spans of code, tables and formulas in a text, in order. Nested spans are not listed."""
-    return _scan(text, "`|$\\{")
+    return _scan(text, _READERS)
 
 
 def find_code(text: str) -> list[Span]:
@@ -86,8 +96,8 @@ def find_code(text: str) -> list[Span]:
     return _scan(text, "`")
 
 
-def _scan(text: str, marks: str) -> list[Span]:
-    """Return the spans that begin with one of the characters in ``marks``, in order."""
+def _scan(text: str, marks: Iterable[str]) -> list[Span]:
+    """Return the spans that begin with one of the ``marks``, in order."""
     # Keep the next position of each mark. One ``str.find`` per mark is many times faster than one regular
     # expression for all of them.
     next_positions = {mark: position for mark in marks if (position := text.find(mark)) >= 0}
@@ -185,6 +195,31 @@ def _find_nested_end(text: str, start: int, fence: str) -> int:
     return 0
 
 
+def _read_tildes(text: str, start: int) -> Span | int:
+    """Return the code whose fence of tildes begins at ``start``, or the offset to continue from."""
+    opening = _OPENING_TILDES.match(text, start) if _begins_line(text, start) else None
+    if not opening:
+        return start + 3
+    for closing in _TILDE_LINE.finditer(text, opening.end() - 1):
+        if len(closing[1]) >= len(opening[1] or opening[2]):
+            return Span(start, closing.end(), CODE, True)
+    return _GIVE_UP
+
+
+def _read_indented(text: str, start: int) -> Span | int:
+    """Return the indented code after the blank line at ``start``, or the offset to continue from."""
+    # Only the first paragraph of an indented block is tried, which keeps the scan linear.
+    previous_line = text[text.rfind("\n", 0, start) + 1 : start]
+    block = _INDENTED.match(text, start) if previous_line[:4].strip() and previous_line[0] != "\t" else None
+    if not block or "```" in block[0]:
+        return start + 2
+    lines = [line.strip() for line in block[0].split("\n") if line.strip()]
+    num_code_lines = sum(bool(_CODE_LINE.search(line[-200:])) for line in lines)
+    if not lines or 2 * num_code_lines < len(lines):
+        return start + 2
+    return Span(block.end() - len(block[0].lstrip()), start + len(block[0].rstrip()), CODE, True)
+
+
 def _read_table(text: str, start: int) -> Span | int:
     if not _begins_line(text, start):
         return start + 1
@@ -244,6 +279,9 @@ def _formula(text: str, start: int, end: int) -> Span | int:
 
 _READERS: dict[str, Callable[[str, int], Span | int]] = {
     "`": _read_code,
+    "~~~": _read_tildes,
+    "\n\n    ": _read_indented,
+    "\n\n\t": _read_indented,
     "|": _read_table,
     "$": _read_dollars,
     "\\": _read_tex,

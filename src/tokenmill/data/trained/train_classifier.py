@@ -8,8 +8,9 @@ A document's label is the name of its input. Some documents, chosen by a hash of
 the report. The model depends only on the documents and the config.
 """
 
+import heapq
 import io
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -24,12 +25,15 @@ from tokenmill.data.filters.sample import draw
 from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 __all__ = ["TrainClassifierConfig", "run"]
 
 FILE_NAME = "model.bin"
+_ENOUGH_BYTES = 10_000_000_000
+_ENOUGH_FILES = 100
+"""A label's examples are sampled from this many bytes and files, so that one task need not read a dump."""
 Doubles = npt.NDArray[np.float64]
 
 
@@ -52,7 +56,7 @@ class TrainClassifierConfig:
     heldout_share: float = 0.1
     """Share of the documents held out for the report."""
     most_documents: int = 200_000
-    """Maximum number of documents per label. The first ones are used."""
+    """Maximum number of documents per label. A larger input is sampled by a hash of the ids."""
     seed: int = 0
     """Seed of the initial weights and of the shuffling."""
 
@@ -65,7 +69,8 @@ class TrainClassifierConfig:
 
     def for_smoke_test(self, request: EstimateRequest) -> Self:
         """Return the options for few documents of each label, whose inputs are not all sampled."""
-        return replace(self, most_documents=min(self.most_documents, 500))
+        reader = replace(self.reader, max_piece_records=self.reader.max_piece_records or 500)
+        return replace(self, reader=reader, most_documents=min(self.most_documents, 500))
 
 
 @role("data_model")
@@ -82,7 +87,7 @@ def run(config: TrainClassifierConfig, task: Task) -> None:
     heldout: list[tuple[str, int]] = []
     for index, label in enumerate(config.labels):
         num_earlier_examples = len(examples)
-        for document in _documents(task, config, label):
+        for document in _sample_documents(task, config, label):
             is_heldout = draw(document.id, f"heldout/{config.seed}") < config.heldout_share
             if is_heldout:
                 heldout.append((document.text, index))
@@ -105,13 +110,28 @@ def run(config: TrainClassifierConfig, task: Task) -> None:
     _report(task, config, scores, is_positive)
 
 
-def _documents(task: Task, config: TrainClassifierConfig, label: str) -> Iterator[Document]:
+def _sample_documents(task: Task, config: TrainClassifierConfig, label: str) -> list[Document]:
+    """Return a random sample of a label's documents in their order. The first may share one source."""
     account = account_of(task, progress="count")
-    for number, document in enumerate(read_documents(task.inputs(label), config.reader, account)):
-        if number == config.most_documents:
-            break
-        yield document
+    seed = f"examples/{config.seed}"
+    documents = read_documents(_sample_files(task.inputs(label), seed), config.reader, account)
+    sample = heapq.nsmallest(
+        config.most_documents, enumerate(documents), key=lambda row: draw(row[1].id, seed)
+    )
     report_reading(task, account)
+    return [document for _, document in sorted(sample, key=lambda row: row[0])]
+
+
+def _sample_files(pieces: Sequence[Piece], seed: str) -> list[Piece]:
+    """Return all pieces in their order, or a random choice of them if the input is very large."""
+    chosen: list[int] = []
+    num_bytes = 0
+    for index in sorted(range(len(pieces)), key=lambda index: draw(str(index), seed)):
+        if num_bytes >= _ENOUGH_BYTES and len(chosen) >= _ENOUGH_FILES:
+            break
+        chosen.append(index)
+        num_bytes += pieces[index].end - pieces[index].start
+    return [pieces[index] for index in sorted(chosen)]
 
 
 def train(

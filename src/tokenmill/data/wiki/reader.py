@@ -15,11 +15,13 @@ import orjson
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.worker import Worker
-from tokenmill.data.formats.reading import ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
 from tokenmill.data.wiki.chunks import open_dump
 from tokenmill.data.wiki.pages import WikiPage, read_pages
 from tokenmill.data.wiki.site import WikiSite, read_site
 from tokenmill.data.wiki.snapshots import open_snapshot
+from tokenmill.errors import InputError
+from tokenmill.run_folder.jobs.job import Job
 
 __all__: list[str] = []
 
@@ -35,6 +37,9 @@ It is the reader's only note that counts sentences.
 """
 _REDIRECT = re.compile(r"\s*#redirect\s*:?\s*\[\[", re.IGNORECASE)
 _NUMBER = re.compile(r"\s*-?[0-9]{1,18}\s*")
+_SENTENCE_ENDS = (". ", "\n", "。", "। ", "։ ", "። ", "۔ ")
+_MIN_LOST_SENTENCES = 50
+"""Fewer lost sentences never fail a shard, since they may all be in one odd page."""
 _MAX_REPORTED = 10
 """Number of lost templates (those that could not be expanded) to report per piece, most frequent first."""
 _MAX_COUNTED = 10_000
@@ -73,6 +78,20 @@ def read_mediawiki(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
         yield document
     for name, count in lost_templates.most_common(_MAX_REPORTED):
         source.account.note("wiki_lost_inline_" + re.sub(r"\W+", "_", name), count)
+
+
+def refuse_lost_text(job: Job, account: Account) -> None:
+    """Raise InputError if most sentences were left out for their templates, unless the job tolerates it."""
+    num_lost = account.noted.get(SENTENCES_KEY, 0)
+    num_sentences = num_lost + account.num_wiki_sentences
+    if num_lost >= _MIN_LOST_SENTENCES and num_lost > max(0.5, job.tolerance.broken_share) * num_sentences:
+        raise InputError(
+            "most sentences of the wiki were left out, because they have templates that cannot be expanded",
+            where=f"job {job.name}",
+            got=f"{num_lost:,} of about {num_sentences:,} sentences",
+            fix="read the wiki's HTML snapshot from enterprise.wikimedia.com; or continue without these "
+            f"sentences: --set jobs.{job.name}.tolerance.broken_share=1",
+        )
 
 
 def _read_pages(file: BinaryIO, source: ReadContext) -> Iterator[tuple[WikiPage, WikiSite]]:
@@ -161,6 +180,7 @@ def _build_document(page: WikiPage, site: WikiSite, source: ReadContext, worker:
     if not article["text"]:
         source.account.skip("wiki_no_whole_sentence" if num_left_out else "empty")
         return None
+    source.account.num_wiki_sentences += 1 + sum(map(article["text"].count, _SENTENCE_ENDS))
     date = page.revision.get("timestamp", "")
     page_id = _parse_id(page.fields)
     metadata: dict[str, Any] = {
