@@ -62,12 +62,22 @@ def test_glob_skips_the_test_split_unless_all_splits_are_asked_for(folder):
     assert len(list_input(text)) == 3
 
 
+@pytest.mark.not_quick
+def test_run_that_has_read_all_splits_of_a_glob_keeps_them(folder, monkeypatch):
+    run = str(folder.parent / "run")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("tokenmill.recipes.given_inputs.heldout_splits.has_change", lambda *_: False)
+        tokenmill.run("dedup", data=f"{folder}/*.csv", run_dir=run, executor="local")
+    recipe = load_edition(find_recipe("dedup"), [f"inputs.documents={folder}/*.csv"], EDITION, begun_run=run)
+    assert recipe.inputs["documents"] == (f"{folder}/*.csv",)
+
+
 def test_test_files_in_a_folder_without_a_training_split_are_refused_for_a_new_run(folder):
     (folder / "train.csv").rename(folder / "corpus.csv")
     overrides = [f"inputs.documents={folder}"]
     with pytest.raises(InputError, match=r"test\.csv[\s\S]*#split=all"):
         load_inputs("dedup", *overrides)
-    assert load_edition(find_recipe("dedup"), overrides, EDITION, has_begun=True)
+    assert load_edition(find_recipe("dedup"), overrides, EDITION, begun_run=str(folder / "run"))
 
 
 def test_explicitly_listed_test_split_files_are_read_with_a_warning(folder, caplog):

@@ -33,8 +33,8 @@ class RecipeDraft:
     """The recipe's file, with the line or the override from which each value comes."""
     need_inputs: bool = True
     """Whether the inputs must exist. If not, passes skip remote inputs, unless ``is_for_estimate`` is set."""
-    has_begun: bool = False
-    """Whether the recipe is loaded for a run that already exists."""
+    begun_run: str = ""
+    """The URL of the run for which the recipe is loaded, if that run already exists."""
     is_for_estimate: bool = False
     """Whether to read the given remote models and runs for their sizes, even without ``need_inputs``."""
     edition: int | None = None

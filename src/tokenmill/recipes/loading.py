@@ -177,7 +177,7 @@ def recipe_of_values(
     sweep: Mapping[str, Any] | None = None,
     edition: int | None = None,
     is_for_estimate: bool = False,
-    has_begun: bool = False,
+    begun_run: str = "",
 ) -> Recipe:
     """Build a recipe from the parsed values of its file, with the defaults of an edition.
 
@@ -190,7 +190,7 @@ def recipe_of_values(
 
     def read(draft_overrides: Sequence[str]) -> RecipeDraft:
         draft = read_draft(values, draft_overrides, need_inputs=need_inputs, edition=edition)
-        return replace(draft, is_for_estimate=is_for_estimate, has_begun=has_begun)
+        return replace(draft, is_for_estimate=is_for_estimate, begun_run=begun_run)
 
     recipe = (
         load_sweep(sweep_section, values, overrides, read, _finish)
@@ -228,11 +228,11 @@ def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
 
 
 def load_edition(
-    url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True, has_begun: bool = False
+    url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True, begun_run: str = ""
 ) -> Recipe:
     """Load a recipe with the file and the defaults that it had in an edition."""
     values = yaml_values.load_yaml(file_of_edition(url, edition))
-    return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition, has_begun=has_begun)
+    return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition, begun_run=begun_run)
 
 
 def select_understood(

@@ -112,9 +112,10 @@ def _load_with_choices(
 ) -> Recipe:
     """Load a recipe in the run's edition, and apply the run's other recorded choices."""
     pinned = pin_read_checkpoints(overrides, run_url)
+    begun_run = run_url if is_run(run_url) else ""
 
     def load(*more: yaml_values.Override) -> Recipe:
-        loaded = load_edition(url, [*pinned.overrides, *more], choices.edition, has_begun=is_run(run_url))
+        loaded = load_edition(url, [*pinned.overrides, *more], choices.edition, begun_run=begun_run)
         recipe = pinned.restore(loaded)
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)

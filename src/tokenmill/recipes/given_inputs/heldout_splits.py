@@ -2,7 +2,7 @@
 
 ``recipes.stages`` runs this pass. A folder or glob with such splits gets the option ``#heldout=skip``,
 which is part of the identity of the jobs that read it. So all jobs list the same files, and a run of an
-earlier edition keeps the files that it started with.
+earlier edition or release keeps the files that it started with.
 """
 
 import contextlib
@@ -22,8 +22,9 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
 from tokenmill.run_folder.compatibility import Change, has_change
-from tokenmill.run_folder.files.paths import find_run
+from tokenmill.run_folder.files.paths import find_run, is_job
 from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
 
@@ -129,7 +130,29 @@ def _find_heldout(draft: RecipeDraft, text: str) -> tuple[list[str], list[str]]:
     folder = open_matches(input_url(location), files)
     if folder is None:
         return [], []
-    return list(find_heldout_files(folder)), list(folder.list_below(""))
+    heldout = list(find_heldout_files(folder))
+    if heldout and draft.begun_run and _has_planned_files(draft.begun_run, text, heldout):
+        return [], []
+    return heldout, list(folder.list_below(""))
+
+
+def _has_planned_files(run_url: str, text: str, paths: Sequence[str]) -> bool:
+    """Return whether a job of a run has planned to read one of ``paths`` through the input path ``text``.
+
+    Earlier releases read all splits that a glob matched. Leaving some out now would repeat the run's jobs.
+    """
+    location, _ = split_options(text)
+    url = input_url(location) + text.removeprefix(location)
+    endings = tuple(f"/{path}" for path in paths)
+    for job_folder in folders_of(run_url).values():
+        if not is_job(job_folder.url) or job_folder.num_shards() is None:
+            continue
+        names = [name for name, source in job_folder.sources.items() if url in source.paths]
+        if any(
+            piece.url.endswith(endings) for name in names for piece in job_folder.list_planned_pieces(name)
+        ):
+            return True
+    return False
 
 
 def _may_have_splits(files: Sequence[storage.FileInfo]) -> bool:
@@ -163,7 +186,7 @@ def _check_remaining_files(draft: RecipeDraft, name: str, texts: Sequence[str]) 
     listings = {text: _list_files(draft, text) for text in texts}
     for text, files in listings.items():
         suspect_paths = _find_suspects(files)
-        if suspect_paths and not draft.has_begun:
+        if suspect_paths and not draft.begun_run:
             whole_path = shlex.quote(f"{text.removesuffix(SKIP_HELDOUT)}#split={ALL_SPLITS}")
             raise InputError(
                 "files that are named like a test or validation split would become training data",
