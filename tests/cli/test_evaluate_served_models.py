@@ -78,6 +78,17 @@ def test_scores_are_reused_only_for_the_model_that_the_server_identifies(server,
     assert len(server.received) == 4
 
 
+@pytest.mark.not_quick
+def test_model_is_recorded_once_the_server_reveals_it(server):
+    def reveal_model(handler):
+        server.card = OURS[0]
+        handler.answer(200, {"choices": [{"message": {"content": "yes"}, "finish_reason": "stop"}]})
+
+    server.events = {1: reveal_model}
+    assert score(server) == score(server) == 1
+    assert len(server.received) == 2
+
+
 def test_finished_evaluation_runs_again_if_the_server_reveals_nothing(server):
     assert score(server) == 1
     server.answer = "no"

@@ -8,6 +8,7 @@ import yaml
 from typer.testing import CliRunner
 
 from tokenmill import cli, recipes
+from tokenmill.api.notifications import _check_webhook_files
 from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.cli.serve import _key_of
 from tokenmill.errors import ConfigError
@@ -149,6 +150,21 @@ def test_serve_warns_when_key_file_is_readable_by_other_users(tmp_path, capsys, 
     path.chmod(mode)
     assert _key_of(str(path)) == "sesame"
     assert (f"chmod 600 {path}" in capsys.readouterr().err) == (mode != 0o600)
+
+
+def test_webhook_file_that_every_account_can_read_is_refused_unless_the_run_has_saved_it(
+    tmp_path, monkeypatch
+):
+    path = tmp_path / "hook"
+    path.write_text(HOOK)
+    path.chmod(0o644)
+    monkeypatch.setattr(Path, "parents", ())  # no private folder is above it
+    targets = [f"file:{path}"]
+    warnings = []
+    with pytest.raises(ConfigError, match="chmod 600"):
+        _check_webhook_files(targets, [], warnings.append)
+    _check_webhook_files(targets, targets, warnings.append)
+    assert "chmod 600" in warnings[0]
 
 
 def test_serve_refuses_own_key_file_that_every_account_can_reach_and_read(tmp_path, monkeypatch):

@@ -166,19 +166,30 @@ def _open_run_channels(
     An invalid target stops a command only if it is new to the run. A saved target, such as a file that has
     since been deleted, must not keep the run from continuing.
     """
-    for target in (*(options.notify or ()), *site_of(executor).notify):
-        kind, _, path = _absolute(target).partition(":")
-        line = exposure_warning(path, "webhook") if kind == "file" else ""
-        if line:
-            warn(line)
     targets = options.notify or ()
     site = site_of(executor)
     if not is_run(run_dir):
+        _check_webhook_files([*targets, *site.notify], (), warn)
         return _open_channels(targets, site, None)
     saved_targets = load_notify_options(run_dir, NotifyOptions()).notify or ()
     new_targets = [target for target in targets if _absolute(target) not in saved_targets]
+    _check_webhook_files([*targets, *site.notify], [*saved_targets, *map(_absolute, site.notify)], warn)
     _open_channels(new_targets, replace(site, notify=()), None)  # raises for an invalid target
     return _open_channels(targets, site, warn)
+
+
+def _check_webhook_files(targets: Sequence[str], saved: Sequence[str], warn: Callable[[str], None]) -> None:
+    """Warn of webhook files that others can read. Refuse one that all can read, unless it is ``saved``."""
+    for target in map(_absolute, targets):
+        kind, _, path = target.partition(":")
+        try:
+            line = exposure_warning(path, "webhook") if kind == "file" else ""
+        except ConfigError as error:
+            if target not in saved:
+                raise
+            line = str(error)
+        if line:
+            warn(line)
 
 
 def check_targets(run_dir: str, telling: NotifyOptions, executor: Executor, redactor: Redactor) -> None:

@@ -103,7 +103,10 @@ def _check_served_model(card: Mapping[str, Any], endpoint: Endpoint, task: Task)
     url = storage.join(task.job_url, _RECORD_NAME)
     if not storage.exists(url):
         storage.publish_once(url, storage.dump_json(current.facts))
-    if change := current.describe_change(ServedModel(storage.read_json(url))):
+    recorded = ServedModel(storage.read_json(url))
+    if current.facts and not recorded.facts:  # the server answered the first request with an error
+        replace_served_model(task.job_url, current)
+    if change := current.describe_change(recorded):
         raise InputChangedError(
             f"the server has another model under the name {endpoint.config.model} than when the job began",
             where=endpoint.config.base_url,
