@@ -173,7 +173,7 @@ def test_a_run_that_was_fixed_and_resumed_is_repeated_with_the_fix_only_on_reque
     (package / "entry.py").write_text(ENTRY)
     mill("resume run")
     (package / "entry.py").write_text(f"{ENTRY}    raise ValueError('too late to count')\n")
-    mill("resume run")
+    mill("resume run --keep-old-inputs")
     assert "another version of lost_idea/entry.py" in mill("repeat run", 1).output
     mill("repeat run --use-new-inputs")
     assert read_result("run-repeat") == "in++"
@@ -189,7 +189,8 @@ def test_repeat_prefers_fixed_modules_over_older_versions_stored_for_a_finished_
     mill("run mine.yaml --run-dir run --set jobs.second.resources.max_attempts=1", 1)
     for name, text in {"entry.py": ENTRY, "late.py": ENTRY, "keys.py": "a = 1"}.items():
         (package / name).write_text(text)
-    mill("resume run")
+    assert "the code of a complete job has changed" in mill("resume run", 1).output
+    mill("resume run --update-code")
     assert "another version of lost_idea/entry.py" in mill("repeat run", 1).output
     mill("repeat run --use-new-inputs")
     assert read_result("run-repeat") == "in++"
@@ -255,6 +256,13 @@ def test_stored_copy_of_a_private_module_keeps_its_permissions_and_is_not_upload
     [software] = read_record(remote).software
     assert list(software.not_stored) == ["lost_idea"]
     assert not storage.list_names(f"{remote}/sources")
+
+    # Without a copy, a repetition would use the edited local module.
+    (package / "entry.py").write_text(ENTRY + "# edited")
+    assert (
+        "another version of lost_idea/entry.py"
+        in mill(f"repeat {remote} --run-dir again --trust-run", 1).output
+    )
 
 
 def test_record_and_repeat_import_no_code_of_another_user_without_consent(monkeypatch):

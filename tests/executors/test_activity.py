@@ -246,7 +246,8 @@ def test_launch_in_a_private_slurm_queue_counts_as_live_until_it_is_cancelled(cl
         cancel(cluster.run)
     assert SlurmExecutor(Site(name="")).live(launches) == {TOKEN}
     cluster.heartbeat(state="ended")
-    cancel(cluster.run)
+    with pytest.raises(JobError, match="may still be in a queue that cannot be seen"):
+        cancel(cluster.run)
     assert SlurmExecutor(Site(name="")).live(launches) == set()
 
 

@@ -246,6 +246,8 @@ def test_resume_use_new_inputs_reruns_edited_code_only_with_update_code():
     start("run filter.yaml")
     old = read_result("filter.documents")
     edit("code/edited_code.py")
+    assert "the code of a complete job has changed" in invoke("resume run", code=1)
+    invoke("resume run --keep-old-inputs")
     assert "add --update-code" in invoke("resume run --use-new-inputs", code=1)
     invoke("resume run --use-new-inputs --update-code")
     assert read_result("filter.documents") != old
@@ -292,6 +294,9 @@ def test_unfinished_training_restarts_after_a_code_edit_only_with_use_new_inputs
     edit("code/edited_code.py")
     assert re.search("add --keep-old-inputs.* --use-new-inputs", start("run train.yaml", code=1))
     assert "would mix two versions" in invoke("resume run", code=1)
+    with monkeypatch.context() as requeued:
+        requeued.setenv("SLURM_RESTART_COUNT", "1")
+        assert "would mix two versions" in invoke("run train.yaml --run-dir run --executor local", code=1)
     if choice == "--use-new-inputs":
         start(f"run train.yaml {choice}")
         start("run train.yaml", "new")
@@ -301,7 +306,10 @@ def test_unfinished_training_restarts_after_a_code_edit_only_with_use_new_inputs
 
     # Every other choice finishes the training in its old job folder, with a warning.
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1" if choice == "requeue" else "0")
-    commands = {"resume": "resume run --update-code", "requeue": "run train.yaml --run-dir run"}
+    commands = {
+        "resume": "resume run --update-code",
+        "requeue": "run train.yaml --run-dir run --keep-old-inputs",
+    }
     printed = invoke(commands.get(choice, f"run train.yaml --run-dir run {choice}") + " --executor local")
     assert "its code has changed" in printed.rpartition("report:")[2]
     assert folders_of("run")["train"].url == begun

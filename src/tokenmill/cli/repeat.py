@@ -12,7 +12,7 @@ import typer
 from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, releasing, start_run
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.placement import PlacementOptions, make_executor, site_of
+from tokenmill.api.placement import PlacementOptions, find_user_modules, make_executor, site_of
 from tokenmill.api.repetition.changed_trainings import describe_changed_trainings, refuse_changed_jobs
 from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_options
 from tokenmill.cli.command import Output, RunArgument, command
@@ -20,6 +20,7 @@ from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.listing.cache import cached_listings
 from tokenmill.operations import repeating
@@ -99,7 +100,8 @@ def repeat(
             serve_torchrun_rank(placement, new_url)
         recipe = _load_recipe(run_url, new_url, manner)
         if not manner.use_new_inputs:
-            refuse_changed_jobs(run_url, recipe, software.modules)
+            finder = CodeFinder(find_user_modules(placement), run_url)
+            refuse_changed_jobs(run_url, recipe, software.modules, finder)
         if placement.site:
             site = site_of(make_executor(placement, only_look=True))
             repeating.refuse_hidden_modules(software, recipe.jobs, site_folders(site))

@@ -27,7 +27,9 @@ from tokenmill.run_folder.reading import folders_of
 __all__: list[str] = []
 
 
-def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Recipe, dict[str, list[str]]]:
+def follow_code(
+    recipe: Recipe, run_url: str, modules: UserModules
+) -> tuple[Recipe, dict[str, list[str]]]:
     """Give a new label in the recipe's ``edits`` to each job whose code was edited.
 
     The label is part of the job's identity, so the job gets a new folder.
@@ -64,14 +66,15 @@ def follow_code(recipe: Recipe, run_url: str, modules: UserModules) -> tuple[Rec
     return recipe, changes
 
 
-def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules) -> None:
-    """Raise InputChangedError if ``resume`` would finish an interrupted job with edited code.
+def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules, *, is_requeued: bool) -> None:
+    """Raise InputChangedError if ``resume`` or a requeued command would keep the work of earlier code.
 
-    After a failure of that job or its partner, an edit is taken for its fix.
+    After a failure of a job or its partner, an edit of the files that it imports is taken for its fix.
+    A requeued command keeps its complete jobs, since the user submitted it before the edit.
     """
     folders = folders_of(run_url)
     unfinished = {name: folder for name, folder in folders.items() if not has_manifest(folder.url)}
-    if all(map(is_fresh, unfinished.values())):
+    if is_requeued and all(map(is_fresh, unfinished.values())):
         return
     _, changes = follow_code(recipe, run_url, modules)
     failed = {name for name, folder in unfinished.items() if folder.final_failures()}
@@ -80,12 +83,32 @@ def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules) -> Non
             failed |= {job.name, job.partner}
     mixed_jobs = [name for name in changes if name in unfinished and name not in failed]
     if mixed_jobs:
+        keep_flag = "--keep-old-inputs" if is_requeued else "--update-code"
+        restart_flags = "--use-new-inputs" if is_requeued else "--update-code --use-new-inputs"
         raise InputChangedError(
             "the code of an unfinished job has changed, so its result would mix two versions",
             where=f"job {mixed_jobs[0]}: {describe_changes(changes[mixed_jobs[0]])}",
-            fix="to continue its work with the current code, add --update-code; to start it again, add "
-            "--update-code --use-new-inputs; or undo the edit",
+            fix=f"to continue its work with the current code, add {keep_flag}; to start it again, add "
+            f"{restart_flags}; or undo the edit",
         )
+    if is_requeued or not changes:
+        return
+
+    finder = CodeFinder(modules, run_url)
+    fixed_files = {
+        file
+        for job in recipe.jobs
+        if job.name in failed
+        for file in finder.find_code(job, recipe.jobs).digests
+    }
+    for name, files in changes.items():
+        if name not in unfinished and not fixed_files.issuperset(files):
+            raise InputChangedError(
+                "the code of a complete job has changed, so its result is that of the earlier code",
+                where=f"job {name}: {describe_changes(files)}",
+                fix="to keep that result, add --keep-old-inputs; to run the job again, add "
+                "--update-code --use-new-inputs; or undo the edit",
+            )
 
 
 def with_label(recipe: Recipe, job: str, label: str) -> Recipe:

@@ -67,7 +67,7 @@ class EditOptions:
     This applies even in a requeued job, and even if ``resume`` has to replace results for it.
     """
     is_resume: bool = False
-    """Whether the command is ``resume``, which keeps the work of earlier code and of an earlier model."""
+    """Whether the command is ``resume``, which finishes a run with the model that the run has copied."""
     keeps_code: bool = False
     """Whether the command is ``resume`` without ``--update-code``."""
     runs_frozen_code: bool = False
@@ -163,9 +163,9 @@ class _Comparison:
         )
         if self._modules and restarts_on_code:
             self._follow_code(self._modules)
-        is_plain_resume = options.keeps_code and not (options.keeps_old or self._is_requeued)
-        if self._modules and is_plain_resume and not options.runs_frozen_code:
-            refuse_mixed_code(self._recipe, self._url, self._modules)
+        keeps_work_unasked = options.keeps_code if options.is_resume else self._is_requeued
+        if self._modules and keeps_work_unasked and not (options.keeps_old or options.runs_frozen_code):
+            refuse_mixed_code(self._recipe, self._url, self._modules, is_requeued=self._is_requeued)
         contents = InputContents(
             first=self._first,
             earlier=self._replaced or self._earlier,
@@ -407,9 +407,9 @@ class _Comparison:
         options = self._options
         given = self._inputs[key]
         has_grown = digest == LARGE and bool(changes) and all(change.kind == "new" for change in changes)
-        is_kept_by_resume = (
-            options.is_resume and not options.uses_new and (given.kind == "model" or has_grown)
-        )
+        has_nothing_to_finish = options.is_recorded and _is_complete(self._url)
+        finishes_with_model = given.kind == "model" and not has_nothing_to_finish
+        is_kept_by_resume = options.is_resume and not options.uses_new and (finishes_with_model or has_grown)
         if options.keeps_old:
             keeper = _KEEP_OPTION
         elif self._is_requeued or is_kept_by_resume:
@@ -532,8 +532,11 @@ def _is_requeued(run_url: str) -> bool:
     last_start: str = read_run(run_url).get("slurm_job", "")
     if last_start == _name_slurm_start():  # the count stays set for the script's later commands
         return False
-    is_complete = all(has_manifest(folder.url) for folder in folders_of(run_url).values())
-    return not is_complete or last_start.partition(" ")[0] == variable("SLURM_JOB_ID")
+    return not _is_complete(run_url) or last_start.partition(" ")[0] == variable("SLURM_JOB_ID")
+
+
+def _is_complete(run_url: str) -> bool:
+    return all(has_manifest(folder.url) for folder in folders_of(run_url).values())
 
 
 def _list_replaced_work(before: Recipe, edited: Recipe, run_url: str) -> list[JobFolder]:

@@ -27,7 +27,6 @@ from tokenmill.executors.waiting.submissions import (
     is_open,
     submissions_of,
 )
-from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, is_running
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import (
@@ -189,6 +188,8 @@ class _Cancellation:
         """The names of the SLURM jobs for which scancel was called."""
         self._refusal = ""
         """The last error of scancel, or "" if there was none."""
+        self._abandoned: list[str] = []
+        """Descriptions of the submissions that may still be in a queue which cannot be seen from here."""
 
     def stop(self) -> None:
         """Cancel the SLURM jobs, and only then signal the driver, which may be out of reach."""
@@ -215,12 +216,20 @@ class _Cancellation:
             if driver:
                 other_processes.append(f"the driver, process {driver['pid']} on {driver['host']}")
             if not slurm_jobs and not other_processes:
-                return
+                break
             # Give up at once if only queued jobs are left that scancel could not remove.
             may_end = bool(other_processes) or has_new_jobs or any(job.is_running for job in slurm_jobs)
             if not may_end or time.monotonic() > deadline:
                 raise self._error(slurm_jobs, other_processes)
             time.sleep(_QUEUE_POLL_SECONDS if queue.submissions else _POLL_SECONDS)
+        if self._abandoned:
+            raise JobError(
+                "the cancellation is recorded, but jobs may still be in a queue that cannot be seen",
+                where=self._run_url,
+                got="; ".join(self._abandoned),
+                fix="their tasks stop as soon as they start. Before a resume, their owner should look for "
+                "them with squeue on their cluster, and end them with scancel",
+            )
 
     def _queue(self) -> QueueAnswer:
         controllers = controllers_of(self._run_url) if self._is_whole_run else []
@@ -246,7 +255,7 @@ class _Cancellation:
     def _unseen(self, queue: QueueAnswer) -> list[str]:
         """Describe the launches that still send heartbeats, but whose queue cannot be seen from here.
 
-        Such launches that send no heartbeats are marked as abandoned, with a warning.
+        Such launches that send no heartbeats are marked as abandoned, so they fail only one cancellation.
         """
         descriptions = []
         for folder in self._folders:
@@ -262,10 +271,7 @@ class _Cancellation:
                 descriptions.append(f"{submission}, which is still sending heartbeats")
             else:
                 abandon(folder, submission.token)
-                warn_once(
-                    f"{submission} is not running, but its queue cannot be seen from here: "
-                    f"before a resume, {submission.owner} should check with squeue that it has left the queue"
-                )
+                self._abandoned.append(str(submission))
         return descriptions
 
     def _error(self, jobs: Sequence[QueuedJob], others: Sequence[str]) -> JobError:

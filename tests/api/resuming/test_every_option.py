@@ -256,6 +256,9 @@ def test_option_changed_at_resume_has_its_declared_effect_on_the_weights(
         printed = tokenmill(f"{command} {ONLY_PLANNED[key]} --dry-run", code=int(lacks_experts))
         assert f"it continues from the checkpoint of step {STOP}. From step {STOP + 1} on" in printed
         return
+    if kind == "pretraining" and key in ("seq_len", "packing", "shuffle_len"):
+        assert "may repeat" in tokenmill(command, code=1)
+        command += " --keep-old-inputs"
     with watching_steps() as steps:
         printed = tokenmill(command)
     folder = folders_of(str(run))["train"]

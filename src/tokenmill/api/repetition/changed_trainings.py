@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Mapping
 
 from tokenmill.errors import InputChangedError
+from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.run_folder.changes import (
     describe_changes,
     list_changed_modules,
@@ -38,7 +39,7 @@ def describe_changed_trainings(run_url: str) -> dict[str, str]:
     return found
 
 
-def refuse_changed_jobs(run_url: str, recipe: Recipe, modules: Mapping[str, str]) -> None:
+def refuse_changed_jobs(run_url: str, recipe: Recipe, modules: Mapping[str, str], finder: CodeFinder) -> None:
     """Raise InputChangedError if a job of a repetition would not have the options or code of its original.
 
     A repetition gives each job its last options from the first step on, and one version of each module.
@@ -46,7 +47,8 @@ def refuse_changed_jobs(run_url: str, recipe: Recipe, modules: Mapping[str, str]
     Args:
         run_url: the original run.
         recipe: the jobs that are repeated.
-        modules: the digests of the modules that they would run.
+        modules: the digests of the stored modules that they would run.
+        finder: finds the current files, which they would use where the run has stored no copy.
     """
     folders = folders_of(run_url)
     for job in recipe.in_order():
@@ -55,18 +57,19 @@ def refuse_changed_jobs(run_url: str, recipe: Recipe, modules: Mapping[str, str]
         with skip_if_damaged(folder.url):
             changes += [change for change in _list_changes(folder) if not change.endswith(_SAME_OPTIONS)]
         last_modules = read_last_modules(folder)
+        current = {} if job.kind.role == "script" else finder.digest_code(job, recipe.jobs)
         edited = {
             *list_changed_modules(read_modules(folder), last_modules),
-            *list_changed_modules(last_modules, modules),
+            *list_changed_modules(last_modules, {**current, **modules}),
         }
         changes += [f"it ran another version of {name}" for name in sorted(edited)]
         if not changes:
             continue
-        fix = "to repeat it with the last options and code from its start, add --use-new-inputs"
+        fix = "to repeat it with the last options and the present code from its start, add --use-new-inputs"
         if has_manifest(folder.url):
             fix += f"; to use its stored result, add --reuse {shlex.quote(job.name)}"
         raise InputChangedError(
-            "the run was changed midway, so a repetition would not reproduce this job",
+            "a job's options or files have changed, so a repetition would not reproduce it",
             where=f"job {job.name}",
             got=describe_changes(changes),
             fix=fix,

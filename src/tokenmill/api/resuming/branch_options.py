@@ -14,4 +14,7 @@ class BranchOptions:
     may_restart: bool = False
     """Whether a job that cannot continue starts over without a question (``--use-new-inputs``)."""
     trusts_sizes: bool = False
-    """Whether token shards of the earlier sizes at a new path count as moved (``--keep-old-inputs``)."""
+    """Whether token shards of the earlier sizes at a new path count as moved (``--keep-old-inputs``).
+
+    The flag also accepts a new order of the text, in which some of it is read again.
+    """

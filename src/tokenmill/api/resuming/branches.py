@@ -408,8 +408,6 @@ class _Brancher:
             _print(f"  {key} was {shorten(old)}, is {shorten(new)}{remark}")
         for key, (old, new) in inputs.items():
             _print(f"  {key} was {shorten(old)}, is {shorten(new)}")
-        if any(key.rpartition(".")[2] in ("seq_len", "packing", "shuffle_len") for key in changes):
-            _print("  The text is now cut into different sequences, so some of it may be read again.")
 
     def _confirm_new_start(self, obstacle: str) -> None:
         """Raise ConfigError unless a flag or the user at a terminal allows the job to start over."""

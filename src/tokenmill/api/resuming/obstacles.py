@@ -5,7 +5,7 @@
 
 from tokenmill import moved, storage
 from tokenmill.api.changes import shorten
-from tokenmill.api.resuming.extension import build_config, predict_num_steps
+from tokenmill.api.resuming.extension import build_config, predict_num_steps, select_loop_options
 from tokenmill.errors import TokenmillError
 from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import is_job
@@ -17,6 +17,7 @@ from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.versions import checksum_of, has_tag, is_same_version
 from tokenmill.training.option_effects import find_effect
+from tokenmill.training.samples.positions import describe_new_order
 
 __all__: list[str] = []
 
@@ -26,7 +27,8 @@ _SAMPLE_BYTES = 1 << 16
 def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
     """Return the reason why a job cannot continue from one of its checkpoints, or an empty string.
 
-    With ``trusts_sizes``, the user states that token shards of the earlier sizes were only moved.
+    With ``trusts_sizes``, the user states that token shards of the earlier sizes were only moved, and accepts
+    that text is read again in another order.
     """
     earlier = saved.folder.job
     if moved.first_name(earlier.entry) != moved.first_name(node.job.entry):
@@ -48,7 +50,20 @@ def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes:
     num_steps = predict_num_steps(node.job, saved)
     if num_steps is not None and num_steps < saved.step:
         return f"it would have only {num_steps:,} steps, but the checkpoint is of step {saved.step:,}"
-    return ""
+    return "" if trusts_sizes else _describe_new_order(node, saved)
+
+
+def _describe_new_order(node: Node, saved: SavedStep) -> str:
+    """Describe the changed options with which a pretraining job would read text again, or return ""."""
+    changed_keys = {key.rpartition(".")[2] for key in compare_options(saved.folder.job, node.job)}
+    order_keys = changed_keys & {"seq_len", "packing", "shuffle_len"}
+    if node.job.kind.is_tuning or not order_keys:
+        return ""
+    # The other options come from the checkpoint, since a job's input `size` may have chosen them.
+    before = saved.read_state().extra["config"]
+    options = select_loop_options(node.job)
+    new_order = describe_new_order(before, {**before, **{key: getattr(options, key) for key in order_keys}})
+    return f"{new_order} (to accept that, add --keep-old-inputs)" if new_order else ""
 
 
 def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
