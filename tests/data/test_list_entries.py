@@ -29,6 +29,7 @@ SITES = [
         ("domains", "2001:db8::1", "[2001:db8::1]:80/a", "[2001:db8::2]"),
         ("urls", "http://www.a.test/CV/#top", "a.test/cv/2020", "a.test/cvs"),
         ("urls", "a.test/cv", "www.a.test/cv/?print=1", "a.test/"),
+        ("urls", "a.test/p?a=1&b=3", "a.test/p?from=x&b=3&a=1", "a.test/p?b=3&a=2"),
         ("urls", "a.test/p?id=5", "a.test/p?from=x&id=5", "a.test/p?id=55"),
         ("urls", "a.test/cv/?utm_source=mail&fbclid=1", "a.test/cv", "a.test/cvs?utm_source=mail"),
         ("urls", "a.test/p?a=1&utm_id=2&b=3", "a.test/p?a=1&gclid=4&b=3", "a.test/p?a=1"),

@@ -365,6 +365,25 @@ def test_removal_by_user_supplied_id_applies_to_later_monthly_runs(tmp_path):
 
 
 @pytest.mark.not_quick
+def test_removed_row_number_removes_another_row_of_a_later_run_only_if_confirmed(tmp_path):
+    for month, stories in {"january": "ab", "february": "cd"}.items():
+        pd.DataFrame({"id": [16, 17], "text": list(map(make_story, stories))}).to_csv(
+            tmp_path / f"{month}.csv"
+        )
+    january = tmp_path / "january"
+    february = tmp_path / "february"
+    run_command("run", "documents", "--data", f"{january}.csv", "-o", january)
+    run_command("remove", january, "--id", "17", "--yes")
+    options = ["--data", f"{february}.csv", "--earlier", str(january), "-o", str(february)]
+    result = CliRunner().invoke(app, ["run", "documents", *options, "--executor", "local"])
+    assert result.exit_code != 0
+    assert "--id 17 --yes" in f"{result.output}{result.exception}"
+    run_command("remove", february, "--id", "17", "--yes")
+    run_command("resume", february)
+    assert read_names(february) == ["c"]
+
+
+@pytest.mark.not_quick
 def test_removal_by_generated_id_targets_the_row_of_the_run_where_it_was_first_removed(tmp_path):
     january = run_export(tmp_path, "january", "a b x")
     february = run_export(tmp_path, "february", "c d y b", "--earlier", january)

@@ -18,6 +18,7 @@ from tokenmill.errors import ConfigError
 __all__: list[str] = []
 
 WORD_BREAKS = lazy_pattern(r"[^\w]+|_")
+_MAX_REORDERED = 5  # query parameters; each order costs a lookup
 _MAX_PARTS = 32
 """Maximum number of labels, folders or parameters of a URL that are compared.
 
@@ -225,14 +226,21 @@ def list_domains(host: str) -> list[str]:
 def list_pages(host: str, rest: str) -> list[str]:
     """Return every URL entry that would block a page.
 
-    These are the page itself, its parent paths, and its path with each single query parameter.
+    These are the page itself, its parent paths, and its path with each single query parameter. Two or three
+    of the first five parameters also count in any order.
 
     >>> list_pages("www.a.test", "/cv?x=1&id=2")
-    ['a.test/cv?x=1&id=2', 'a.test', 'a.test/cv', 'a.test/cv?x=1', 'a.test/cv?id=2']
+    ['a.test/cv?x=1&id=2', 'a.test', 'a.test/cv', 'a.test/cv?x=1', 'a.test/cv?id=2', 'a.test/cv?id=2&x=1']
     """
     page = host.removeprefix("www.") + rest
     path, _, query = page.partition("?")
     ends = itertools.islice(_BOUNDARY.finditer(page), _MAX_PARTS)
     # In a path, an ampersand is part of a name.
     parents = [page[: end.start()] for end in ends if end[0] != "&" or end.start() > len(path)]
-    return [page, *parents, *(f"{path}?{parameter}" for parameter in query.split("&", _MAX_PARTS)[1:])]
+    if "&" not in query:
+        return [page, *parents]
+    parameters = query.split("&", _MAX_PARTS)
+    queries = parameters[1:]
+    for count in (2, 3):
+        queries += map("&".join, itertools.permutations(parameters[:_MAX_REORDERED], count))
+    return list(dict.fromkeys([page, *parents, *(f"{path}?{variant}" for variant in queries)]))

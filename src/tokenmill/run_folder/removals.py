@@ -10,6 +10,7 @@ records to runs that continue or repeat a run::
     removals/NNNN.anchors         speeds up the search for its texts; see ``data.removal_rules.rules``
     removals/NNNN.generated       the record's ids that this run has generated; see ``source_files``
     removals/NNNN.earlier         the record's ids that an earlier run has generated
+    removals/NNNN.doubtful        the record's ids that may number other rows than in the earlier run
     jobs/JOB/removed/stale.json   tables that become invalid once this job's documents are computed again
 
 A *generated id* has the form ``FILE/POSITION`` and is given to a row without an id. In a run over other
@@ -46,7 +47,7 @@ JOB_SUBFOLDER = "removed"
 STALE = f"{JOB_SUBFOLDER}/stale.json"
 ENTRY_LISTS = ("domains", "urls", "patterns", "texts", "ids")
 """The fields of a removal record that list what the user asked to remove."""
-_ID_FILES = {"generated_ids": "generated", "earlier_ids": "earlier"}
+_ID_FILES = {"generated_ids": "generated", "earlier_ids": "earlier", "doubtful_ids": "doubtful"}
 """The id lists that are stored in separate files next to a record, with their file extensions."""
 RELEASED_MARK = storage.dump_json({"is_whole": True})
 """The content of the file that marks an output as completely deleted to save space."""
@@ -232,6 +233,8 @@ def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input:
             else:
                 record["earlier_ids"] = sorted(generated.intersection(record.get("ids", ())))
                 record["generated_ids"] = []
+                if record.get("documents"):  # it has removed rows, and many tables number their rows alike
+                    record["doubtful_ids"] = [doc_id for doc_id in record["ids"] if doc_id.isdecimal()]
             # The copy has removed nothing from this run, so its counts and lists start empty.
             no_effects = {"num_documents": 0, "num_tokens": 0, "shards": [], "trainings": [], "left": []}
             origin = record.get("origin") or other_run

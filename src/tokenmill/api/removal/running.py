@@ -190,10 +190,9 @@ class RemovalTask:
         findings, trainings, readers = self._scan(request, runner)
         result = describe_findings(findings, request, trainings, readers)
         self.on_listed(result)
-        # A repeated request that finds nothing new needs no new record.
-        earlier_entries = {
-            entry for earlier in read_removals(self.run_url) for entry in Request.of(earlier).entries
-        }
+        # A repeated request that finds nothing new needs no new record, unless it confirms doubtful ids.
+        certain = [earlier for earlier in read_removals(self.run_url) if not earlier.doubtful_ids]
+        earlier_entries = {entry for earlier in certain for entry in Request.of(earlier).entries}
         if (
             unfinished is None
             and not findings.hits

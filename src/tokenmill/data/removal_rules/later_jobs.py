@@ -45,7 +45,10 @@ def _read_rules(run_url: str, launch: str) -> Rules | None:
         set().union(*(set(removal.ids) - set(removal.earlier_ids) for removal in removals))
     )
     anchors = {name: anchor for removal in removals for name, anchor in removal.anchors.items()}
-    return Rules(**entries_by_kind, anchors=anchors)
+    rules = Rules(**entries_by_kind, anchors=anchors)
+    certain_ids = set().union(*(set(removal.ids) - set(removal.doubtful_ids) for removal in removals))
+    rules.doubtful_ids = frozenset(entries_by_kind["ids"]) - certain_ids
+    return rules
 
 
 def without_removed(task: Task, documents: Iterator[Document]) -> Iterator[Document]:

@@ -65,6 +65,8 @@ class Removal:
     """The ``ids`` of the form ``FILE/POSITION`` that were the whole id of a document removed here."""
     earlier_ids: tuple[str, ...] = ()
     """The ``ids`` that are ``generated_ids`` of an earlier run. Here they name other rows, which stay."""
+    doubtful_ids: tuple[str, ...] = ()
+    """The inherited ``ids`` that are plain numbers. Here they may name other rows than in the earlier run."""
     signed: tuple[str, ...] = ()
     """Hashes that identify the removed documents in MinHash signatures (see ``earlier.hash_signed``)."""
     documents: tuple[str, ...] = ()
@@ -136,4 +138,6 @@ def write_removal(run_url: str, removal: Removal) -> None:
     record = {"version": VERSION, **dataclasses.asdict(removal)}
     if not removal.examples:  # tasks that run the frozen code of an earlier release reject this key
         del record["examples"]
+    if not removal.doubtful_ids:  # only an inherited record needs their file
+        del record["doubtful_ids"]
     store_record(run_url, record)

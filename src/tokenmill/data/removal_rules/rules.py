@@ -27,7 +27,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import compile_pattern
 from tokenmill.data.list_entries import list_domains, list_pages, split_url
 from tokenmill.data.user_values import list_user_values
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, InputError
 
 __all__: list[str] = []
 
@@ -201,6 +201,10 @@ class Rules:
 
     The arguments are the fields of ``Removal`` with the same names.
 
+    Attributes:
+        doubtful_ids: the ids that may name other rows than they were meant for. ``match`` refuses a document
+            that only such an id matches.
+
     Raises:
         ConfigError: an entry could never match.
     """
@@ -222,6 +226,7 @@ class Rules:
         self._urls = set(urls)
         self._patterns = list(map(compile_pattern, patterns))
         self._ids = frozenset(ids)
+        self.doubtful_ids: frozenset[str] = frozenset()
         self._documents = frozenset(documents)
         # For each mode, the length and the rolling hash of each fingerprint.
         fingerprints_by_mode: dict[str, dict[str, tuple[int, int]]] = {}
@@ -283,6 +288,13 @@ class Rules:
         if self.reads_text:
             values = [document.text, *(value for _, value in list_user_values(document))]
             found += self.match_text(*(text for value in values for text in _list_readings(value)))
+        if found == [("id", document.id)] and document.id in self.doubtful_ids:
+            raise InputError(
+                "an earlier run has removed a row with this id, but this row's text or URL differs",
+                where=f"id {document.id}",
+                fix=f"to remove this row too: tokenmill remove RUN --id {document.id} --yes, then resume; "
+                "to keep it, give the rows ids that do not repeat between inputs",
+            )
         return found
 
     def find_columns(self, document: Document) -> tuple[str, ...]:
