@@ -16,6 +16,7 @@ from tokenmill.data.decontaminate import DecontaminateConfig, IndexedItem, write
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.base import Filter
+from tokenmill.data.filters.cell_rewriting import judge_lines
 from tokenmill.data.filters.consent import ConsentConfig
 from tokenmill.data.filters.mend_text import MendTextConfig
 from tokenmill.data.filters.pii import PiiConfig
@@ -29,7 +30,7 @@ from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.row_text import RowText, write_back
 from tokenmill.data.words import lexicon
 from tokenmill.data.words.chunks import ngram_hashes
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, FormatError
 from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
@@ -740,3 +741,41 @@ def test_job_started_by_an_older_release_keeps_the_old_handling_of_text_cells(
     (tmp_path / "c.jsonl").write_bytes(to_line(unchanged).replace(b"this it", f"this {ADDRESS}".encode()))
     (document,) = run_pipeline([tmp_path / "c.jsonl"], [PII])
     assert restore_row(document) == {"n": 1, **build_parts(SCRUBBED, "a.png")}
+
+
+def test_address_is_redacted_as_the_key_of_a_stored_object_and_as_a_file_part(scrub):
+    result = {"role": "tool", "content": {ADDRESS: "owner"}}
+    question = {"role": "user", "content": [{"type": "file", "value": ADDRESS}]}
+    assert ADDRESS not in str([scrub(result), scrub(question)])
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScrubQuestions:
+    """A user's filter that raises on a text without a question."""
+
+    def judge(self, document):
+        document.text.index("?")
+        document.text = document.text.replace(ADDRESS, "X")
+
+
+def test_error_of_a_custom_block_on_a_system_message_counts_if_it_hides_a_change(tmp_path, run_pipeline):
+    path = save(tmp_path / "a.jsonl", [converse("Be brief.", "Who?"), converse(ADDRESS, "Who?")])
+    (document,) = run_pipeline([path], [ScrubQuestions()], ["messages"])
+    assert restore_row(document) == converse("Be brief.", "Who?")
+
+
+def test_row_is_dropped_if_removing_a_line_breaks_its_json(tmp_path, run_pipeline):
+    def remove_last_line(document):
+        document.text = document.text.rpartition("\n")[0]
+
+    path = save(tmp_path / "a.jsonl", [{"messages": chat("Who?", '{"a":\n1}')}])
+    (document,) = run_pipeline([path], [ScrubStream()], ["messages"])
+    assert judge_lines(document, remove_last_line) == "replacement_breaks_json"
+
+
+def test_text_whose_lines_cannot_be_traced_is_not_put_into_the_first_cell(tmp_path, run_pipeline):
+    path = save(tmp_path / "a.jsonl", [{"messages": chat("Who?", "Me.")}])
+    (document,) = run_pipeline([path], [ScrubStream()], ["messages"])
+    document.text = "A summary."
+    with pytest.raises(FormatError, match="cannot be written back"):
+        write_back(document)

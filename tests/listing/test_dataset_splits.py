@@ -118,6 +118,7 @@ def test_config_and_split_path_options_select_the_data_set_files(tmp_path):
         ("train.csv test.csv", "#config=en", ConfigError, "unknown configuration"),
         ("train.csv test.csv", "/train.csv#split=train", ConfigError, "not a folder"),
         ("train.csv test.csv", "/*.csv#split=train", ConfigError, "not a folder"),
+        ("train/a.csv train/b.csv train/c.jsonl", "#split=train", InputError, "several formats"),
         ("train.pdf", "#split=train", InputError, "no data files"),
         ("README.md en/a-1.csv", "#split=test", FormatError, "no file matches en/kept-apart.csv"),
         ("dataset_dict.json train/a.csv", "#split=train", FormatError, "save the data set again"),
@@ -161,7 +162,8 @@ def test_readme_with_invalid_front_matter_is_not_used_as_a_data_set_card(tmp_pat
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("num_folders", [20, pytest.param(100, marks=pytest.mark.slow)])
-def test_splits_of_generated_folders_have_the_files_that_datasets_finds(tmp_path, num_folders):
+def test_splits_of_generated_folders_have_the_files_that_datasets_finds(tmp_path, monkeypatch, num_folders):
+    monkeypatch.setattr("tokenmill.listing.dataset_splits._MAX_OTHER_SHARE", 1e9)  # datasets refuses nothing
     load = pytest.importorskip("datasets.load")
     rng = random.Random(0)
     places = ["", "", "", "train/", "test/", "more/"]

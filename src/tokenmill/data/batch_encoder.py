@@ -16,7 +16,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field
 from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.text.html_detection import is_html
-from tokenmill.run_folder.jobs.job import Task
+from tokenmill.errors import InputError
+from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.tokens.engine import Encoded, may_have_huge_word
 from tokenmill.tokens.tokenizer import Tokenizer
 
@@ -117,12 +118,27 @@ class BatchEncoder:
         num_missing = _CHECKED_TEXTS - self._num_checked
         stride = max(1, len(texts) // num_missing)
         sample = [text[: self._checked_characters] for text in texts[::stride][:num_missing]]
+        _refuse_dropped_text(self._tokenizer, sample, self._task.job)
         num_different = self._tokenizer.check(sample)
         self._task.counters.add("encoder/checked_texts", len(sample))
         self._task.counters.add("encoder/different_texts", num_different)
         if num_different or not self._num_checked:
             _warn_about_encoder(self._tokenizer, self._task)
         self._num_checked += len(sample)
+
+
+def _refuse_dropped_text(tokenizer: Tokenizer, sample: Sequence[str], job: Job) -> None:
+    """Raise InputError if the tokenizer has no tokens for more of a sample than the job tolerates."""
+    share = tokenizer.measure_dropped_share(sample)
+    if share > job.tolerance.broken_share:
+        raise InputError(
+            "the tokenizer would drop text, because it lacks tokens for its characters",
+            where=f"job {job.name}",
+            expected=f"at most {job.tolerance.broken_share:.1%} of a sample of the text",
+            got=f"{share:.1%}",
+            fix="use a tokenizer that covers all bytes, or accept the loss: "
+            f"--set jobs.{job.name}.tolerance.broken_share=1",
+        )
 
 
 def _choose_checked_characters(task: Task) -> int:

@@ -26,6 +26,7 @@ from tokenmill.data.formats.text_cells import (
 from tokenmill.data.row_layout import find_free_name
 from tokenmill.data.text.json_text import quote_replaced_numbers
 from tokenmill.data.text.line_matching import DividedText, divide_text
+from tokenmill.errors import FormatError
 
 __all__: list[str] = []
 
@@ -89,13 +90,26 @@ class RowText:
         return divide_text([cell.text for cell in self.joined_cells], text)
 
     def write_text(self, document: Document) -> None:
-        """Write the document's text, which has been edited, into the cells."""
+        """Write the document's text, which has been edited, into the cells.
+
+        Raises:
+            FormatError: some lines of the text may belong to any of several cells.
+        """
         if document.text == self.text:
             return
         if not document.text:  # for example after an opt-out, when no cell may keep any text
             self.write(document, [(cell, "") for cell in self.cells])
         elif self.is_complete and self.joined_cells:
-            self.write(document, zip(self.joined_cells, self.divide(document.text).parts, strict=True))
+            division = self.divide(document.text)
+            if not division.is_certain:
+                raise FormatError(
+                    "a row's text was changed so that it cannot be written back into the row's cells",
+                    where=f"document {document.id!r}",
+                    expected="removed or edited lines",
+                    got=f"{len(self.joined_cells)} cells, and the text {document.text[:60]!r}",
+                    fix="edit the cells in the metadata instead, or make a new Document with the new text",
+                )
+            self.write(document, zip(self.joined_cells, division.parts, strict=True))
         else:
             # No cell can take the edited text, and the remaining cells might keep what was removed from it.
             # So drop the cells, and store the text as a new column.

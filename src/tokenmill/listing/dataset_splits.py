@@ -41,6 +41,10 @@ _FAVOURITES = ("csv", "json", "jsonl", "arrow", "parquet")
 _SAME_FORMAT = {"jsonl": "json", "ndjson": "json", "tsv": "csv"}
 _METADATA_FILES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 """Files that describe a data set's other files, and decide its format only if there are no others."""
+_MAX_OTHER_SHARE = 0.01
+"""Tables of another format may have this share of a split's bytes, since they may only describe it."""
+_MAX_DESCRIPTION_BYTES = 100_000
+"""A ``.json`` file up to this size, such as ``stats.json``, is taken for a description of the other files."""
 _DATASET_DICT = "dataset_dict.json"
 _log = logging.getLogger("tokenmill.driver")
 
@@ -149,7 +153,9 @@ def _list_splits(folder: DatasetFolder, config: DatasetConfig, names: str) -> li
     splits = saved_splits or splits_by_name(list_data_paths(files, folder.where))
     chosen: set[str] = set()
     for name in _choose_splits(splits, names, folder.where):
-        chosen.update(splits[name] if saved_splits else _select_main_format(splits[name], folder.where))
+        selected = splits[name] if saved_splits else _select_main_format(splits[name])
+        _check_other_formats({path: files[path] for path in splits[name]}, selected, folder.where)
+        chosen.update(selected)
     return [files[path] for path in sorted(chosen)]
 
 
@@ -241,7 +247,7 @@ def list_data_paths(known: Iterable[str], where: str) -> list[str]:
     return data_paths
 
 
-def _select_main_format(split_paths: Sequence[str], where: str) -> list[str]:
+def _select_main_format(split_paths: Sequence[str]) -> list[str]:
     """Return the files of a split that have its most frequent format, as ``datasets`` reads only those."""
     extensions = {path: find_type(path).extension for path in split_paths}
     deciding_paths = [path for path in split_paths if os.path.basename(path) not in _METADATA_FILES]
@@ -253,14 +259,42 @@ def _select_main_format(split_paths: Sequence[str], where: str) -> list[str]:
     main_extension = max(counts, key=rank)
     formats = {path: _SAME_FORMAT.get(extension, extension) for path, extension in extensions.items()}
     main_format = _SAME_FORMAT.get(main_extension, main_extension)
-    if other_paths := [path for path in split_paths if formats[path] != main_format]:
+    return [path for path in split_paths if formats[path] == main_format]
+
+
+def _check_other_formats(files: Mapping[str, FileInfo], selected: Sequence[str], where: str) -> None:
+    """Refuse a split whose main format lacks many of its rows.
+
+    A file such as ``train.csv`` next to ``train.parquet`` is taken for a copy.
+    """
+    selected_stems = set(map(_find_stem, selected))
+    other_tables = [
+        path
+        for path in files
+        if find_type(path).format in ROW_FORMATS
+        and _find_stem(path) not in selected_stems
+        and os.path.basename(path) not in _METADATA_FILES
+        and not (path.endswith(".json") and files[path].num_bytes <= _MAX_DESCRIPTION_BYTES)
+    ]
+    other_bytes = sum(files[path].num_bytes for path in other_tables)
+    if other_bytes > _MAX_OTHER_SHARE * sum(files[path].num_bytes for path in selected):
+        raise InputError(
+            "a split has tables in several formats, and only one format would be read",
+            where=where,
+            got=f"{join_file_names(other_tables)} next to {join_file_names(selected)}",
+            fix="name the wanted files as inputs, for example 'FOLDER/train/*.csv' 'FOLDER/train/*.jsonl'",
+        )
+    if other_paths := sorted(files.keys() - set(selected)):
         _log.warning(
-            "%s: as in datasets, the split consists of its .%s files. To read %s too, name them as inputs",
+            "%s: as in datasets, a split has one format. To read %s too, name them as inputs",
             where,
-            main_extension,
             join_file_names(other_paths),
         )
-    return [path for path in split_paths if formats[path] == main_format]
+
+
+def _find_stem(path: str) -> str:
+    """Return a file's name without its folder and its extensions."""
+    return _DATA.sub("", os.path.basename(path).lower())
 
 
 def is_ignored(path: str) -> bool:

@@ -40,6 +40,7 @@ from tokenmill.tokens.engine import (
 )
 from tokenmill.tokens.engine.windows import encode_in_windows, encode_texts
 from tokenmill.tokens.interruptible import interruptible
+from tokenmill.tokens.missing_characters import measure_dropped_share
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
 
 __all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
@@ -253,6 +254,10 @@ class Tokenizer:
         backend = tokenizers_package().Tokenizer.from_str(self.data.decode())
         _switch_off_options(backend)
         return backend
+
+    def measure_dropped_share(self, texts: Sequence[str]) -> float:
+        """Return the share of the texts that is lost in encoding, because it has no tokens."""
+        return measure_dropped_share(self._tokenizer, texts)
 
     def added_tokens(self) -> dict[int, Any]:
         """Return each ``tokenizers.AddedToken`` by its id, without the cost of a new backend."""

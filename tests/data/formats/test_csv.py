@@ -116,3 +116,14 @@ def test_unclosed_csv_quote_counts_all_following_lines_as_broken(tmp_path: Path,
     account = Account()
     assert [document.text for document in read_documents(whole(path), None, account)] == ["good"]
     assert account.broken == {"csv": 51}
+
+
+def test_returned_table_keeps_its_inner_empty_rows(tmp_path: Path, whole: Whole) -> None:
+    (tmp_path / "a.csv").write_text("text,n\na,1\n,\n\nb,2\n,\n")
+    documents = read_documents(whole(tmp_path / "a.csv"), None, Account(returns_table=lambda: True))
+    assert [document.text for document in documents] == ["a", "", "b"]
+
+
+def test_infinity_in_a_numeric_column_is_not_read_as_null(tmp_path: Path, whole: Whole) -> None:
+    (tmp_path / "a.csv").write_text("text,n\na,1\nb,inf\n")
+    assert [document.metadata["n"] for document in read_documents(whole(tmp_path / "a.csv"))] == [1, "inf"]

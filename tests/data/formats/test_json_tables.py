@@ -31,9 +31,8 @@ def read_values(path):
 @pytest.mark.parametrize("orient", ["columns", "index", "split", "table", "records"])
 def test_every_orient_of_pandas_gives_the_rows_of_the_frame(tmp_path, orient):
     pd = pytest.importorskip("pandas")
-    index = [2, 0, 1] if orient == "index" else [7, 0, 3]  # in that orient, other numbers may be ids
     for name, indent in ("a.json", None), ("b.json", 2), ("c.jsonl", None):
-        pd.DataFrame(ROWS, index=index).to_json(tmp_path / name, orient=orient, indent=indent)
+        pd.DataFrame(ROWS, index=[2, 0, 1]).to_json(tmp_path / name, orient=orient, indent=indent)
         assert read_values(str(tmp_path / name)) == ROWS
         assert read_texts(tmp_path / name) == ["a", "b", "c"]
     pd.DataFrame(ROWS, index=list("xyz")).to_json(tmp_path / "d.json", orient=orient)
@@ -44,6 +43,11 @@ def test_every_orient_of_pandas_gives_the_rows_of_the_frame(tmp_path, orient):
 def test_rows_under_numeric_ids_keep_their_ids(tmp_path):
     path = write(tmp_path, {"1007": ROWS[0], "1012": ROWS[1]})
     assert read_values(path) == [{"index": "1007", **ROWS[0]}, {"index": "1012", **ROWS[1]}]
+
+
+def test_numeric_index_of_pandas_is_kept_unless_it_numbers_the_rows(tmp_path):
+    path = write(tmp_path, {"text": {"1007": "a", "1012": "b"}})
+    assert [row["index"] for row in read_values(path)] == ["1007", "1012"]
 
 
 def test_dictionary_of_lists_gives_rows_with_different_ids(tmp_path):

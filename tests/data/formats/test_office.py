@@ -160,12 +160,14 @@ MESSAGES = {
         "10090102", compressed_rtf.compress(rb"{\rtf1\ansicpg1251 %s}" % RUSSIAN.encode("cp1251"))
     ),
 }
+CUT_MESSAGE = b"Content-Type: multipart/mixed; boundary=b\n\n--b\n\nThe harv"
 REFUSED = {
     "empty": (read_office, b"", "damaged"),
     "cut_archive": (read_office, build_docx(PARAGRAPH)[:-30], "damaged"),
     "cut_xml": (read_office, build_docx(PARAGRAPH + b"<w:p"), "damaged"),
     "cut_rtf": (read_office, rb"{\rtf1 The harv", "damaged"),
     "cut_msg": (read_mail, build_msg("1000001E", b"a" * 4096)[:-600], "damaged"),
+    "cut_eml": (read_mail, CUT_MESSAGE, "damaged"),
     "no_mail": (read_mail, b"\x89PNG", "damaged"),
     "blank": (read_office, build_docx(b""), "no_text"),
     "bomb": (read_office, build_docx(b" " * 100_000), "too_large"),
@@ -308,3 +310,9 @@ def test_headers_after_a_malformed_line_of_a_forwarded_message_are_left_out():
     forwarded = b"Subject: Pears\nbad line\nTo: ann@a.test\nMIME-Version: 1.0\n\nThey are ripe."
     parts = read_eml(b"Content-Type: message/rfc822\n\n" + forwarded)
     assert [part for part in parts if part] == ["Pears", "They are ripe."]
+
+
+def test_mailbox_that_ends_within_a_part_counts_as_cut_off(read):
+    account = Account()
+    read(read_mbox, b"From ann Mon Jan  1 00:00:00 2024\n" + CUT_MESSAGE, account)
+    assert account.broken == {"cut_off": 1}

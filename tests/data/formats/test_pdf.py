@@ -100,10 +100,10 @@ def test_pdfs_without_usable_text_are_counted_as_skipped_and_do_not_fail_the_job
         "too_large.pdf": GOOD + b" " * 5000,
         "too_long.pdf": pdf(drawn("long " * 20, 700)),
     }
-    partly = {"partly.pdf": pdf(HELLO, IMAGE)}
+    partly = {"partly.pdf": pdf(HELLO, IMAGE, IMAGE)}
     documents, account, log = read(files | partly, max_pdf_pages=3, max_pdf_bytes=5000, max_line_bytes=50)
     assert account.skipped == {f"pdf_{name[:-4]}": 1 for name in files}
-    assert [document.metadata for document in documents] == [{"pdf_pages": 2, "pdf_scanned_pages": 1}]
+    assert [document.metadata for document in documents] == [{"pdf_pages": 3, "pdf_scanned_pages": 2}]
     assert account.noted == {"pdf_partly_scanned": 1}
     assert "scan.pdf: pdf_scan (2 of 2 pages are images); add a text layer" in log
     account.check(Job(name="read", entry="a.b"))

@@ -1,4 +1,4 @@
-"""An old Office file is skipped if an exponent would become part of a number."""
+"""An exponent in an old Office file does not become part of a number."""
 
 import contextlib
 import io
@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tokenmill.data.formats.raised_digits import has_exponent
+from tokenmill.data.formats.raised_digits import mark_exponents
 
 
 def build_word(text):
@@ -39,11 +39,14 @@ def build_slides(text):
 
 
 @pytest.mark.parametrize("build", [build_word, build_excel, build_slides])
-@pytest.mark.parametrize(("text", "is_exponent"), [(b"106", True), (b"km2", False)])
-def test_only_a_raised_number_after_a_digit_is_an_exponent(monkeypatch, build, text, is_exponent):
+@pytest.mark.parametrize(
+    ("text", "converted", "wanted"),
+    [(b"106", "106 | 1060", "10^6 | 1060"), (b"km2", "km2", "km2"), (b"106", "106 | 106", None)],
+)
+def test_only_a_raised_number_after_a_digit_is_an_exponent(monkeypatch, build, text, converted, wanted):
     streams = build(text)
     container = SimpleNamespace(
         exists=streams.__contains__, openstream=lambda name: io.BytesIO(streams[name])
     )
     monkeypatch.setattr("olefile.OleFileIO", lambda _: contextlib.nullcontext(container))
-    assert has_exponent(b"\xd0\xcf\x11\xe0") == is_exponent
+    assert mark_exponents(converted, b"\xd0\xcf\x11\xe0") == wanted

@@ -70,7 +70,7 @@ def is_null(cell: Cell) -> bool:
     """Return whether a cell is null or NaN, or is empty in a file without types."""
     if cell.spelling == "":
         return True
-    if cell.value is None:  # the CSV reader also turns infinity into null, since JSON has no infinity
+    if cell.value is None:  # a stored row of CSV may have null for infinity
         return not _NUMBER.fullmatch(cell.spelling or "")
     return isinstance(cell.value, float) and math.isnan(cell.value)
 

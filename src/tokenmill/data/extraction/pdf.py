@@ -40,7 +40,6 @@ _MAX_STAMP_CHARACTERS = 50
 """The most text that a page may have and still count as a scan, such as a scanner's stamp."""
 _MIN_IMAGE_SHARE = 0.5
 """Minimum share of a page that top-level images must cover for the page to count as an image."""
-_MAX_SCANNED_SHARE = 0.5  # a file with a larger share of scanned pages is refused
 _MIN_CELL_GAP_EM = 2.5  # a wider gap between words marks a line as having table cells
 _EDGE_POINTS = 68
 """Distance from a page's top or bottom within which a line is at the edge: just under an inch."""
@@ -99,13 +98,13 @@ def _read(pdfium: Any, data: bytes, max_pages: int) -> dict[str, Any]:
     raw_pages = [lines for lines, _ in contents]
     pages = without_running_lines(raw_pages)
 
-    # Refuse a file that is mostly scanned. Blank pages do not count.
+    # Refuse a file that has only scanned pages. Blank pages do not count.
     num_scanned = sum(
         is_image and sum(len(line.text) for line in lines) <= _MAX_STAMP_CHARACTERS
         for lines, (_, is_image) in zip(pages, contents, strict=True)
     )
     num_not_blank = sum(bool(lines) or is_image for lines, is_image in contents)
-    if num_scanned > _MAX_SCANNED_SHARE * num_not_blank:
+    if num_scanned and num_scanned == num_not_blank:
         raise _NoTextError("scan", f"{num_scanned} of {len(pages)} pages are images")
 
     # Build the text, and refuse the file if the text is unreadable or empty.

@@ -12,7 +12,6 @@ method:
 """
 
 import bisect
-import contextlib
 import copy
 import re
 import string
@@ -33,7 +32,7 @@ from tokenmill.data.text.json_text import (
     rewrite_scalars,
 )
 from tokenmill.data.text.structure import find_code
-from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.errors import ConfigError, FormatError, TokenmillError
 
 __all__: list[str] = []
 
@@ -50,6 +49,7 @@ The block can then use the key, such as ``phone``, as a cue for what the value i
 # Only keys and values that match these patterns are shown to the block together.
 _CUE = re.compile(r"\w[\w.: -]{0,80}")
 _SHORT_VALUE = re.compile(r"""[^\n"'`]{1,200}""")
+_JSON_START = re.compile(r'^[ \t]*(?:\{\s*"|\[\s*["{])', re.MULTILINE)
 
 
 class _CellJudge:
@@ -182,12 +182,30 @@ def judge_cells(
 
 
 def judge_lines(document: Document, judge: Judge) -> str | None:
-    """Judge a text that was joined from a row's columns, and write the remaining lines back."""
+    """Judge a text that was joined from a row's columns, and write the remaining lines back.
+
+    The row is dropped if the block has cut a passage from a cell of JSON, and the rest is no longer JSON.
+    It is also dropped if a line cannot be traced to its cell.
+    """
     text = document.text
+    old_cells = RowText(document).joined_cells if _JSON_START.search(text) else []
     reason = judge(document)
-    if reason is None and document.text != text:
+    if reason is not None or document.text == text:
+        return reason
+    try:
         write_back(document)
-    return reason
+    except FormatError:
+        return "lines_not_traced"
+    json_addresses = {cell.address for cell in old_cells if _is_valid_json(cell.text)}
+    if json_addresses and has_joined_text(document):
+        for cell in RowText(document).joined_cells:
+            if cell.address in json_addresses and not _is_valid_json(cell.text):
+                return "replacement_breaks_json"
+    return None
+
+
+def _is_valid_json(text: str) -> bool:
+    return is_json_container(text) and count_distinct_keys(text) >= 0
 
 
 def judge_with_unknown_block(
@@ -324,9 +342,14 @@ def _rewrite_other_cells(row: RowText, document: Document, rewrite: Rewrite) -> 
     edits = []
     for cell in row.cells:
         if cell.kind != "joined":
-            # A filter that expects a whole text may raise on a single cell, and then has nothing to replace.
-            with contextlib.suppress(TokenmillError):
+            try:
                 edits += _rewrite_cells([cell], document, rewrite)
+            except TokenmillError:
+                # A filter may need a whole text. The error is harmless only if the block accepts the cell
+                # after the row's text, and replaces nothing there.
+                longer = cell._replace(value=f"{row.text}\n{cell.text}")
+                if _rewrite_cells([longer], document, rewrite) != [(longer, longer.text)]:
+                    raise
     if changes := [(cell, text) for cell, text in edits if text and text != cell.text]:
         row.write(document, changes)
 

@@ -22,10 +22,12 @@ _EXPONENT = re.compile(r"-?\d(\.\d+)?[eE][-+]\d{2,3}")
 _BOOLEANS = {"true": True, "false": False}
 _MISSING = frozenset(
     {"", "na", "n/a", "#n/a", "#na", "<na>", "nan", "-nan", "null", "none"}
-    | {"inf", "-inf", "infinity", "-infinity"}
     | {"#div/0!", "#ref!", "#name?", "#value!", "#num!", "#null!"}
 )
 """Missing-value markers of data frames and spreadsheets, in lower case."""
+_INFINITE = frozenset({"inf", "-inf", "infinity", "-infinity"})
+"""These cells of a numeric column stay texts, since JSON has no such number. Conditions compare them."""
+_UNTYPED = _MISSING | _INFINITE
 
 
 def cell_parser(cells: Sequence[str], has_decimal_comma: bool = False) -> CellParser:
@@ -36,7 +38,7 @@ def cell_parser(cells: Sequence[str], has_decimal_comma: bool = False) -> CellPa
     >>> [cell_parser(["7", "1.5", "n/a"])(cell) for cell in ("7", "1.5", "n/a")], cell_parser(["07"])("07")
     ([7, 1.5, None], '07')
     """
-    filled = [cell for cell in cells if cell.lower() not in _MISSING]
+    filled = [cell for cell in cells if cell.lower() not in _UNTYPED]
     for parse in (_parse_number, _parse_number_with_comma, _parse_boolean):
         if parse is _parse_number_with_comma and not has_decimal_comma:
             continue
@@ -52,6 +54,8 @@ def _parse_number(cell: str) -> Any:
         return int(cell)
     if cell.lower() in _MISSING:
         return None
+    if cell.lower() in _INFINITE:
+        return cell
     try:
         number = float(cell)
     except ValueError:
@@ -67,7 +71,7 @@ def _parse_number_with_comma(cell: str) -> Any:
 
 def _parse_boolean(cell: str) -> Any:
     """Return a cell as a boolean, as None if it marks a missing value, or else unchanged."""
-    return None if cell.lower() in _MISSING else _BOOLEANS.get(cell.lower(), cell)
+    return None if cell.lower() in _UNTYPED else _BOOLEANS.get(cell.lower(), cell)
 
 
 def format_cell(value: Any) -> str:

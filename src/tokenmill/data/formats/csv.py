@@ -73,7 +73,8 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
         strict=True,
     )
     # ``_rows`` numbers the rows from -1, so the first row below the header has the number ``num_above``.
-    rows = ((number, row) for number, row in _rows(reader, source) if number >= header.num_above)
+    all_rows = _rows(reader, source, kept_width=len(header.names) if source.returns_table else 0)
+    rows = ((number, row) for number, row in all_rows if number >= header.num_above)
     if header.num_above < 0 and source.form != "entries":  # without a header, the first line is row 0
         rows = ((number + 1, row) for number, row in rows)
         source = replace(source, number_formats=[(), *source.number_formats])
@@ -140,11 +141,13 @@ def _name_columns(header: TableHeader, source: ReadContext) -> list[str]:
     return names if source.form == "rows" else match_names(names, source.config)
 
 
-def _rows(reader: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
+def _rows(reader: Any, source: ReadContext, kept_width: int = 0) -> Iterator[tuple[int, list[str]]]:
     """Yield the non-blank rows of a ``csv.reader`` with their numbers, and count the broken ones.
 
     The file's first row has the number -1, so that the row after a header in the first line is row 0.
+    A row of ``kept_width`` empty cells is yielded too, unless it only pads the end of the table.
     """
+    empty_numbers: list[int] = []
     for number in itertools.count(-1):
         lines_before = reader.line_num
         try:
@@ -156,7 +159,12 @@ def _rows(reader: Any, source: ReadContext) -> Iterator[tuple[int, list[str]]]:
         if row is None:
             return
         if any(row) and any(map(str.strip, row)):
+            for empty_number in empty_numbers:
+                yield empty_number, [""] * kept_width
+            empty_numbers.clear()
             yield number, row
+        elif kept_width and len(row) == kept_width:
+            empty_numbers.append(number)
 
 
 def _documents(

@@ -130,8 +130,7 @@ def _find_numbered_table(value: Mapping[str, Any]) -> Rows | None:
     if not _are_numbers(value):
         return None
     # Other programs write this form too, with the id of each row as its key.
-    are_positions = value.keys() == set(map(str, range(len(value))))
-    return [row if are_positions else {"index": label} | row for label, row in value.items()]
+    return _add_labels(list(value.values()), list(value))
 
 
 def _find_lists(value: Mapping[str, Any]) -> Rows | None:
@@ -233,7 +232,7 @@ def _transpose(columns: Mapping[str, Mapping[str, Any]]) -> Rows:
 
 def _add_labels(rows: Rows, labels: Sequence[Any]) -> Rows:
     """Return rows with their labels as the column ``index``, unless the labels only number the rows."""
-    if len(labels) != len(rows) or _are_numbers(labels):
+    if len(labels) != len(rows) or set(map(str, labels)) == set(map(str, range(len(rows)))):
         return rows
     return [{"index": label} | row for label, row in zip(labels, rows, strict=True)]
 

@@ -5,6 +5,7 @@ extraction process, so a file that crashes one of them or exceeds a limit does n
 """
 
 import base64
+import email.parser
 import itertools
 import re
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from tokenmill.data.extraction.worker import Worker
 from tokenmill.data.formats.containers import decompress_blocks, read_whole
 from tokenmill.data.formats.lines import split_lines
 from tokenmill.data.formats.pdf import pdf_text
-from tokenmill.data.formats.raised_digits import has_exponent
+from tokenmill.data.formats.raised_digits import mark_exponents
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.word_revisions import may_have_deleted_text
 from tokenmill.errors import InputError
@@ -59,6 +60,7 @@ _MIME = re.compile(rb"(?i)(?:[a-z-]+:.*\n){0,9}MIME-Version:")
 """Matches a MIME message. Confluence exports a page to Word as such a message, named .doc."""
 _ESCAPED_FROM = re.compile(rb">+From ")
 """Matches a body line that a mailbox has escaped with ">", so that it is not taken for a separator."""
+_MAX_HEADER_BYTES = 100_000
 _SET_READER_OPTION = "--set jobs.JOB.config.reader."
 _FIXES = {
     "encrypted": "save a copy without encryption",
@@ -153,9 +155,22 @@ def _read_file(kind: str, file: BinaryIO, source: ReadContext) -> Iterator[Docum
     num_broken = sum(source.account.broken.values())
     data = read_whole(file, source, source.config.max_unpacked_bytes)
     if sum(source.account.broken.values()) == num_broken:  # its compression, if any, is intact
+        if kind == "mail" and _is_cut_off(data, source):
+            raise _build_error("damaged", source.piece.url, "the message ends within one of its parts")
         yield from _build_documents(
             _convert(kind, data, source.piece.url, source), source.piece.name, 0, source
         )
+
+
+def _is_cut_off(message: bytes, source: ReadContext) -> bool:
+    """Return whether a message of several MIME parts lacks the line that closes the last part."""
+    if len(message) > source.config.max_unpacked_bytes:  # it was not read whole, and counts as too large
+        return False
+    boundary = email.parser.BytesHeaderParser().parsebytes(message[:_MAX_HEADER_BYTES]).get_boundary()
+    if not boundary:
+        return False
+    delimiter = b"\n--" + boundary.encode(errors="replace")
+    return delimiter in message and delimiter + b"--" not in message
 
 
 def _build_documents(texts: _Texts, name: str, position: int, source: ReadContext) -> Iterator[Document]:
@@ -185,7 +200,7 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
     result = orjson.loads(answer.text)
     if "reason" in result:
         raise _build_error(result["reason"], where, result["detail"])
-    _check_old_format(result["format"], data, where)
+    result["text"] = _correct_old_format(result["text"], result["format"], data, where)
     if len(result["text"].encode()) > config.max_line_bytes:
         raise _build_error("too_long", where, f"more than {config.max_line_bytes:,} bytes of text")
 
@@ -211,12 +226,14 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
         raise _build_error("no_text", where, "the file has no text")
 
 
-def _check_old_format(format_name: str, data: bytes, where: str) -> None:
-    """Refuse a file of Office 97 to 2003 whose converted text would be wrong."""
+def _correct_old_format(text: str, format_name: str, data: bytes, where: str) -> str:
+    """Return a text with its exponents marked, or refuse an old Office file whose text would be wrong."""
     if format_name == "doc" and may_have_deleted_text(data):
         raise _build_error("tracked_changes", where, "it may hold text that was deleted with tracked changes")
-    if format_name != "msg" and has_exponent(data):
+    marked = text if format_name == "msg" else mark_exponents(text, data)
+    if marked is None:
         raise _build_error("exponents", where, "a power such as 10^6 would be read as 106")
+    return marked
 
 
 def _choose_converter(kind: str, data: bytes, source: ReadContext) -> str:
@@ -284,5 +301,8 @@ def _split_mailbox(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, b
             message.clear()
         elif message_start is not None and len(message) <= max_bytes:
             message += (text[1:] if _ESCAPED_FROM.match(text) else text) + b"\n"
+    else:  # the file has ended
+        if _is_cut_off(bytes(message), source):
+            source.fault("cut_off", "its end", "the last message ends within one of its parts")
     if message_start is not None and message.strip():
         yield message_start, bytes(message)

@@ -1,7 +1,7 @@
-"""Detect an exponent in a file of Office 97 to 2003 (``.doc``, ``.xls`` or ``.ppt``).
+"""Mark the exponents in the text of a file of Office 97 to 2003 (``.doc``, ``.xls`` or ``.ppt``).
 
-The converter ignores superscripts, so 10⁶ would become 106, and ``office`` skips such a file. Other
-superscripts, as in m² or 1ˢᵗ, give no wrong number and do not count.
+The converter ignores superscripts, so 10⁶ would become 106. This module finds each such place in the file,
+and then in the converted text by the words around it. Other superscripts, as in m², give no wrong number.
 
 Sources: [MS-DOC]: sprmCIss. [MS-XLS]: Font, SST and XLUnicodeRichExtendedString. [MS-PPT]: StyleTextPropAtom,
 TextPFException and TextCFException.
@@ -9,8 +9,10 @@ TextPFException and TextCFException.
 
 import bisect
 import io
+import itertools
 import re
 import struct
+from collections import Counter
 from collections.abc import Iterator
 
 from tokenmill.data.formats.word_revisions import list_properties, list_runs, read_word_streams
@@ -18,6 +20,11 @@ from tokenmill.native import optional
 
 __all__: list[str] = []
 
+_Border = tuple[str, str]
+"""The text before the start of a superscript, and the text from that start on."""
+_CONTEXT_CHARACTERS = 100
+_FIRST_WORDS = re.compile(r"[^\s\x00-\x1f\ufffd]+(?: [^\s\x00-\x1f\ufffd]+){0,3}")
+"""Matches up to four words. Control characters end paragraphs, cells and fields."""
 _EXPONENT = re.compile(r"[0-9][-+0-9\u2013\u2212]")
 """Matches the character before a superscript and its first character, if they would join as a number."""
 _OLE_SIGNATURE = b"\xd0\xcf\x11\xe0"
@@ -51,10 +58,37 @@ _FIELDS_BEFORE_POSITION = {
 _HAS_POSITION = 0x80000
 
 
-def has_exponent(data: bytes) -> bool:
-    """Return whether a digit in an old Office file is followed by a raised number. False for other files."""
+def mark_exponents(text: str, data: bytes) -> str | None:
+    """Return the text that was converted from the file ``data``, with ``10^6`` where the file has 10⁶.
+
+    Returns None if the words around an exponent do not identify its place in the text.
+    """
+    patterns = Counter(_build_pattern(*border) for border in _list_exponents(data))
+    positions = []
+    for pattern, num_exponents in patterns.items():
+        found = [match.end() for match in re.finditer(pattern, text)]
+        if len(found) != num_exponents:
+            return None
+        positions += found
+    borders = [0, *sorted(set(positions)), len(text)]
+    return "^".join(text[start:end] for start, end in itertools.pairwise(borders))
+
+
+def _build_pattern(before: str, after: str) -> str:
+    """Return a pattern for the words around an exponent, whose match ends where the exponent starts."""
+    last_words = _FIRST_WORDS.findall(before[::-1])[0][::-1]
+    next_words = _FIRST_WORDS.findall(after)[0]
+    return rf"(?<!\d){re.escape(last_words)}(?={re.escape(next_words)}(?!\d))"
+
+
+def _split_at(text: str, start: int) -> _Border:
+    return text[max(0, start - _CONTEXT_CHARACTERS) : start], text[start : start + _CONTEXT_CHARACTERS]
+
+
+def _list_exponents(data: bytes) -> list[_Border]:
+    """Return the places where a raised number follows a digit. Only old Office files have any."""
     if not data.startswith(_OLE_SIGNATURE):
-        return False
+        return []
     olefile = optional("olefile", "reading office documents")
     try:
         with olefile.OleFileIO(io.BytesIO(data)) as container:
@@ -64,26 +98,26 @@ def has_exponent(data: bytes) -> bool:
                 borders = _list_slide_borders(container.openstream("PowerPoint Document").read())
             else:
                 borders = _list_word_borders(*read_word_streams(container))
-        return any(map(_EXPONENT.match, borders))
+        return [(before, after) for before, after in borders if _EXPONENT.match(before[-1:] + after[:1])]
     except (OSError, ValueError, IndexError, struct.error):  # the converter judges whether it is damaged
-        return False
+        return []
 
 
-def _list_word_borders(document: bytes, table: bytes) -> Iterator[str]:
-    """Yield the two characters around the start of each superscript."""
+def _list_word_borders(document: bytes, table: bytes) -> Iterator[_Border]:
+    """Yield the text around the start of each superscript."""
     raised = [
         run for run in list_runs(document, table) if _WORD_SUPERSCRIPT in list_properties(run.properties)
     ]
     for start in {run.start for run in raised} - {run.end for run in raised}:
         # A text has one or two bytes for each character. In the second case, a digit ends with a zero byte.
-        if document[start - 1]:
-            yield document[start - 1 : start + 1].decode("cp1252", "replace")
-        else:
-            yield document[start - 2 : start + 2].decode("utf-16-le", "replace")
+        encoding, width = ("cp1252", 1) if document[start - 1] else ("utf-16-le", 2)
+        before = document[max(0, start - width * _CONTEXT_CHARACTERS) : start]
+        after = document[start : start + width * _CONTEXT_CHARACTERS]
+        yield before.decode(encoding, "replace"), after.decode(encoding, "replace")
 
 
-def _list_excel_borders(stream: bytes) -> Iterator[str]:
-    """Yield the two characters around the start of each superscript within a cell's text."""
+def _list_excel_borders(stream: bytes) -> Iterator[_Border]:
+    """Yield the text around the start of each superscript within a cell's text."""
     is_raised: list[bool] = []  # for each font
     string_records: list[bytes] = []
     file = io.BytesIO(stream)
@@ -100,7 +134,7 @@ def _list_excel_borders(stream: bytes) -> Iterator[str]:
         return
     is_raised.insert(4, False)  # no font has the number 4
     for text, runs in _read_excel_strings(string_records):
-        yield from (text[start - 1 : start + 1] for start, font in runs if start and is_raised[font])
+        yield from (_split_at(text, start) for start, font in runs if start and is_raised[font])
 
 
 def _read_excel_strings(records: list[bytes]) -> Iterator[tuple[str, list[tuple[int, ...]]]]:
@@ -127,8 +161,8 @@ def _read_excel_strings(records: list[bytes]) -> Iterator[tuple[str, list[tuple[
         file.read(phonetic_bytes)
 
 
-def _list_slide_borders(stream: bytes) -> Iterator[str]:
-    """Yield the two characters around the start of each superscript in a presentation."""
+def _list_slide_borders(stream: bytes) -> Iterator[_Border]:
+    """Yield the text around the start of each superscript in a presentation."""
     text = ""
     file = io.BytesIO(stream)
     while header := file.read(8):
@@ -140,9 +174,7 @@ def _list_slide_borders(stream: bytes) -> Iterator[str]:
         if record_type in _SLIDE_ENCODINGS:
             text = record.decode(_SLIDE_ENCODINGS[record_type], "replace")
         elif record_type == _SLIDE_STYLES and text:
-            yield from (
-                text[start - 1 : start + 1] for start in _list_raised_starts(record, len(text)) if start
-            )
+            yield from (_split_at(text, start) for start in _list_raised_starts(record, len(text)) if start)
             text = ""
 
 

@@ -62,6 +62,8 @@ _MEDIA = frozenset(
 _PAYLOAD_KEYS = frozenset(("data", "file_id", "file_uri", "fileUri", "format", "path", "url", "value"))
 """The keys of a media object that hold no text, unlike a caption or a transcript."""
 _DATA_URL = re.compile(r"data:[\w/+.-]+;base64,\S*")
+_MAIL_ADDRESS = re.compile(r"(?:mailto:)?[\w.+-]{1,64}@(?![\d.]+x\.)[\w-]+(?:\.[\w-]+)+")
+"""Matches an e-mail address, but not the name of an image such as ``logo@2x.png``."""
 
 
 class TextCell(NamedTuple):
@@ -85,8 +87,8 @@ class TextCell(NamedTuple):
 class CellFinder:
     """Collects the strings, numbers and booleans in some columns or dotted paths of a row.
 
-    They are stored as ``TextCell`` objects in ``cells``. The keys in the arguments of tool calls may be data
-    too, and are collected in ``argument_keys``.
+    They are stored as ``TextCell`` objects in ``cells``. Keys that may be data too, such as those in the
+    arguments of tool calls, are collected in ``argument_keys``.
     """
 
     def __init__(self, row: Mapping[str, Any], keys: Sequence[str]) -> None:
@@ -159,7 +161,10 @@ class CellFinder:
         else:
             self._visit_keys(value, sorted(value), address, kind)
             if kind == "argument" or (_is_in_tool_call(address) and not _ARGUMENT_KEYS.isdisjoint(address)):
-                self.argument_keys.update({(*address, key, _KEY_ITSELF): key for key in value})
+                data_keys = list(value)
+            else:  # a key such as an address is data, unlike the name of a field
+                data_keys = [key for key in value if not key.isidentifier()]
+            self.argument_keys.update({(*address, key, _KEY_ITSELF): key for key in data_keys})
 
     def _visit_message(self, message: dict[str, Any], path: str, address: Address, kind: CellKind) -> None:
         """Add the cells of a chat message.
@@ -217,7 +222,8 @@ class CellFinder:
             for key in sorted(value):
                 self._visit_detail(value, key, address, kind, is_media=is_media or _has_media_type(value))
         elif isinstance(value, str):
-            is_payload = is_media or _DATA_URL.fullmatch(value)
+            is_mail_address = address[-1] == "value" and _MAIL_ADDRESS.fullmatch(value)
+            is_payload = (is_media and not is_mail_address) or _DATA_URL.fullmatch(value)
             self.cells.append(TextCell(address, value, "attachment" if is_payload else kind))
         elif value is not None and (is_media or kind == "argument"):  # a number or a boolean
             self.cells.append(TextCell(address, value, "attachment"))

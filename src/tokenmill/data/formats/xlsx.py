@@ -146,7 +146,7 @@ def _read_rows(
                 source.fault("cell", f"sheet {sheet_name}", problem)
                 yield []
             else:
-                yield [format_cell(cell, source.account.keeps_currency()) for cell, _ in cell_pairs]
+                yield [format_cell(cell, source.account.keeps_currency()) for cell, _ in cell_pairs] or [""]
 
 
 def _read_merged_ranges(sheet: Any) -> dict[int, list[_Range]]:
@@ -214,7 +214,7 @@ def _pad_rows(rows: Sequence[list[str]]) -> Iterator[list[str]]:
     """
     width = max((index + 1 for row in rows for index, cell in enumerate(row) if cell), default=0)
     for row in rows:
-        yield row[:width] + [""] * (width - len(row))
+        yield row[:width] + [""] * (width - len(row)) if row else []  # a broken row stays a blank line
 
 
 def _choose_sheet(workbook: Any, source: ReadContext) -> str:
