@@ -190,6 +190,7 @@ def test_malformed_rows_stop_the_job_unless_they_are_tolerated(small, tmp_path):
         ({"context": "3"}, "lacks the column context", {}, {"context": "1"}),
         ({"choices": ["1", "3"]}, "lacks the column choices", {"only_columns": ["prompt", "completion"]}, {}),
         ({"images": ["a.png"]}, "lacks the column images", {}, {"images": []}),
+        ({"image": "a.png"}, "lacks the column image", {}, {"image": "python:3.11"}),
         ({"label": 0}, "labels are 0 and 1", {"columns": {"label": "label"}}, {}),
         ({"completion": "<think>2"}, "3 unfinished_reasoning", {"keep_flawed_rows": True}, {}),
     ],

@@ -6,6 +6,7 @@ and a label that marks bad answers. ``preparing.encoding`` passes each row that 
 
 import contextlib
 import json
+import re
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -17,6 +18,11 @@ __all__: list[str] = []
 ONLY_COLUMNS_OPTION = "--set 'jobs.JOB.config.only_columns=[NAME,NAME]'"
 _TEXT_COLUMNS = ("input", "context", "choices", "options")
 _MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")
+_MEDIA_FILE = re.compile(
+    r"^(https?://|data:)|\.(jpe?g|png|gif|webp|bmp|tiff?|wav|mp[34]|flac|ogg|m4a|webm|avi|mov)$"
+)
+_MAX_NAME_CHARACTERS = 255
+"""A longer text in a media column is encoded content, and no name."""
 _READ_COLUMNS = ("system", "history", "messages", "prompt", "chosen", "completion")
 """The standard columns that may repeat a part of the question."""
 
@@ -28,7 +34,7 @@ def check_question_is_whole(row: Row, unread: Collection[str]) -> None:
     """
     source = PublishedRow(row)
     for name in unread:
-        if name.lower() not in (*_TEXT_COLUMNS, *_MEDIA_COLUMNS):
+        if name.lower() not in _TEXT_COLUMNS and not _holds_media(name, row[name]):
             continue
         read_text = " ".join(_list_texts([source.peek(column) for column in _READ_COLUMNS]))
         if any(text not in read_text for text in _list_texts(row[name])):
@@ -38,12 +44,21 @@ def check_question_is_whole(row: Row, unread: Collection[str]) -> None:
 
 
 def list_media_columns(row: Row) -> list[str]:
-    """Return the columns that hold images, audio or video. A text may be a container image's name instead."""
-    return [
-        name
-        for name, value in row.items()
-        if name.lower() in _MEDIA_COLUMNS and isinstance(value, list | dict)
-    ]
+    """Return the columns that hold images, audio or video."""
+    return [name for name, value in row.items() if _holds_media(name, value)]
+
+
+def _holds_media(name: str, value: Any) -> bool:
+    """Return whether a cell holds media or its address, unlike a container image's name.
+
+    >>> _holds_media("image", "cats/1.JPG"), _holds_media("image", "python:3.11")
+    (True, False)
+    """
+    if name.lower() not in _MEDIA_COLUMNS:
+        return False
+    if not isinstance(value, str):
+        return isinstance(value, list | dict | bytes)
+    return any(len(text) > _MAX_NAME_CHARACTERS or _MEDIA_FILE.search(text) for text in _list_texts(value))
 
 
 def _list_texts(value: Any) -> Iterator[str]:
