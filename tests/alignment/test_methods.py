@@ -24,9 +24,10 @@ from tools.lib.alignment_jobs import (
     write_rows,
 )
 
-from tokenmill.alignment.comparison import check_unscored, summary
+from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.alignment.preferences.dpo import DpoConfig
+from tokenmill.alignment.reinforcement.unscored import check_unscored
 from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
@@ -300,9 +301,9 @@ def test_training_fails_if_too_many_prompts_have_no_reward(small, tmp_path, monk
 
 
 def test_comparison_fails_if_too_many_prompts_have_no_reward():
-    check_unscored("ppo", 180, 200, 0.1)
-    with pytest.raises(InputError, match="21 of 200"):
-        check_unscored("ppo", 179, 200, 0.1)
+    check_unscored(20, 200, 0.1, where="model ppo")
+    with pytest.raises(TrainingError, match="21 of 200"):
+        check_unscored(21, 200, 0.1, where="model ppo")
 
 
 def test_step_makes_no_update_when_the_judge_refuses_its_only_prompt(small, tmp_path, monkeypatch):

@@ -32,6 +32,7 @@ from tokenmill.alignment.preferences.pairs import ScoredSampling
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
 from tokenmill.alignment.reinforcement.rewards import Rewards, check_rewards, samples_of
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample, with_answers
+from tokenmill.alignment.reinforcement.unscored import check_unscored
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.verdict.scores import identify_task
 from tokenmill.alignment.weights import Role
@@ -49,7 +50,6 @@ __all__ = ["ComparisonConfig", "run"]
 
 _START = "checkpoint"
 """Name of the input that holds the starting model."""
-_MIN_COUNTED_PROMPTS = 100
 Records = list[dict[str, Any]]
 
 
@@ -126,7 +126,8 @@ def run(config: ComparisonConfig, task: Task) -> None:
         seeds = [samples[name] for name in names]
         scores = summary(seeds, samples[_START], config.num_samples)
         num_prompts = len(samples[_START]) // config.num_samples
-        check_unscored(label, scores["num_prompts"], num_prompts, config.max_unscored_share)
+        num_unscored = num_prompts - scores["num_prompts"]
+        check_unscored(num_unscored, num_prompts, config.max_unscored_share, where=f"model {label}")
         rows.append({"model": label, **scores} | _costs(task, names))
     with task.output("comparison/table.json") as file:
         file.write(storage.dump_json(rows, indent=1))
@@ -152,20 +153,6 @@ def run(config: ComparisonConfig, task: Task) -> None:
             "Reward, with its 95 % interval", columns=["reward", "tokens", "prompts"], rows=[cells]
         )
         _report_terms(task, [row | {"model": "mean"}])
-
-
-def check_unscored(label: str, num_scored: int, num_prompts: int, max_share: float) -> None:
-    """Raise InputError if so many prompts lack a reward that the others would flatter the model ``label``."""
-    num_unscored = num_prompts - num_scored
-    if num_unscored > max_share * max(num_prompts, _MIN_COUNTED_PROMPTS):
-        raise InputError(
-            "too many prompts are left out of the comparison, since one of their answers has no reward",
-            where=f"model {label}",
-            expected=f"at most max_unscored_share = {max_share:g} of the prompts",
-            got=f"{num_unscored:,} of {num_prompts:,}",
-            fix="see the warnings in the job's log; or compare on the other prompts: "
-            "--set jobs.JOB.config.max_unscored_share=1",
-        )
 
 
 def _report_terms(task: Task, rows: Sequence[Mapping[str, Any]]) -> None:

@@ -54,6 +54,7 @@ from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample, sample, with_answers
 from tokenmill.alignment.reinforcement.task_terms import find_task_terms
 from tokenmill.alignment.reinforcement.teacher import score_by_teacher
+from tokenmill.alignment.reinforcement.unscored import check_unscored
 from tokenmill.alignment.session import Session, open_session
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.verdict.assessor import Subject
@@ -74,8 +75,6 @@ __all__ = ["run"]
 MAX_FLAT_STEPS = 20
 """Some rewards must differ within this many steps from the start of training."""
 _NUM_SHOWN = 8
-_MIN_COUNTED_PROMPTS = 100
-"""``max_unscored_share`` refers to at least this many prompts, so that a few early ones end no job."""
 _MAX_MISMATCHED_STEPS = 3
 """Further steps in a row whose stale answers may exceed ``rollouts.max_mismatch``."""
 _MISMATCH_FACTOR = 5
@@ -414,18 +413,7 @@ class OnPolicy:
         if not num_unscored:
             return
         total = self.state["num_unscored"] = self.state.get("num_unscored", 0) + num_unscored
-        num_prompts = number * len(is_known)
-        share = self._config.max_unscored_share
-        if total > share * max(num_prompts, _MIN_COUNTED_PROMPTS):
-            raise TrainingError(
-                "too many prompts are left out of the training, since one of their answers has no reward",
-                where=f"step {step}",
-                expected=f"at most max_unscored_share = {share:g} of the prompts",
-                got=f"{total:,} of {num_prompts:,}",
-                fix="look for rows without an answer, reward functions that all return None, and failed "
-                "episodes or a judge's refusals in the job's log; or train on the other prompts: "
-                "--set jobs.JOB.config.max_unscored_share=1",
-            )
+        check_unscored(total, number * len(is_known), self._config.max_unscored_share, where=f"step {step}")
 
     def _has_learned_nothing(self, step: int) -> bool:
         """Return whether the first steps have passed without any difference between rewards."""
