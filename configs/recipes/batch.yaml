@@ -29,6 +29,6 @@ jobs:
   answer:
     entry: tokenmill.inference.batch.job.run
     inputs: {documents: documents, checkpoint: model, tokenizer: tokenizer}
-    config: {prompt: "{text}", as_chat: true, max_new_tokens: 512}
+    config: {prompt: "{text}", as_chat: true}
     sharding: {over: documents}
     resources: {memory_bytes: 4_000_000_000}

@@ -790,3 +790,8 @@ def test_custom_recipe_flag_takes_precedence_over_newer_command_option_of_same_n
 
 def test_requeue_flag_stays_command_option_when_recipe_does_not_declare_it():
     assert "--requeue" in split_words(["dedup", "--requeue"]).own_words
+
+
+def test_typed_token_limit_of_batch_allows_cut_answers_even_if_it_is_the_default():
+    assert "allow_cut_off" not in load("batch").jobs[-1].config
+    assert load("batch --max-new-tokens 512").jobs[-1].config["allow_cut_off"]

@@ -62,7 +62,13 @@ DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
 """Diagnostic options, which are not part of an alignment job's identity."""
 _METRIC_OPTIONS = (TASKS_OPTION, "metric_items")
 """Options that choose the tasks which a fine-tuning measures. They are not part of its identity."""
-_CONSENT_OPTIONS = ("allow_uncleaned", "truncate", "evaluation.truncate", "server.allow_no_key")
+_CONSENT_OPTIONS = (
+    "allow_cut_off",
+    "allow_uncleaned",
+    "truncate",
+    "evaluation.truncate",
+    "server.allow_no_key",
+)
 """Options of built-in jobs that only lift a refusal. Setting one must not discard the job's finished work."""
 MODEL_PREFIX = "model:"
 """The prefix of the digest of a model, an adapter or a tokenizer."""

@@ -334,10 +334,13 @@ def test_killed_tensor_parallel_rank_fails_the_batch_attempt_and_the_retry_resum
         ("chat", {"format": "openai"}, {}, "cut_off"),
         ("chat", {"format": "openai"}, {"max_tokens": 9}, None),
         ("chat", {"max_new_tokens": 9}, {}, None),
+        ("chat", {"max_new_tokens": 512}, {}, None),
+        ("chat", {"max_new_tokens": 9, "column": "text"}, {}, "cut_off"),
         ("completions", {}, {}, None),
     ],
 )
 def test_chat_answer_that_the_default_limit_cuts_off_is_a_failure(api, options, body, reason) -> None:
     answer = {"response": {"choices": [{"text": "Half", "finish_reason": "length"}]}}
     request = BatchRequest(row=0, name="r", api=api, body=body)
-    assert reject_incomplete(answer, request, BatchConfig(**options)).get("reason") == reason
+    config = BatchConfig(**options).pin_defaults(options, ())
+    assert reject_incomplete(answer, request, config).get("reason") == reason

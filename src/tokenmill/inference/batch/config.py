@@ -1,7 +1,7 @@
 """Config of the batch inference job."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
@@ -68,8 +68,11 @@ class BatchConfig:
     max_new_tokens: int = 512
     """Maximum tokens per answer. Requests of a batch file may override this, ``stops`` and ``sampling``.
 
-    With the default, a chat's answer that reaches the limit counts as a failed row.
+    Unless you set this option, a chat's answer that reaches the limit counts as a failed row. With
+    ``column: text``, such an answer is dropped at any limit.
     """
+    allow_cut_off: bool = values.added(False)
+    """Keep the answers that reach ``max_new_tokens`` in every case."""
     stops: tuple[str, ...] = ()
     """Stop strings, which are not included in the answer. The model's end tokens always stop it too."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)
@@ -133,10 +136,17 @@ class BatchConfig:
             fix = """--json-schema '{"type": "object"}', or the name of a file that contains the schema"""
             raise ConfigError("this value is not a JSON schema", where="json_schema", got=problem, fix=fix)
 
+    def pin_defaults(self, written: Mapping[str, Any], inputs: Collection[str]) -> Self:
+        """Record that the user has chosen the token limit, if the ``written`` value equals the default."""
+        if written.get("max_new_tokens") == BatchConfig.max_new_tokens and self.column != "text":
+            return replace(self, allow_cut_off=written.get("allow_cut_off", True))
+        return self
+
     def for_smoke_test(self, request: EstimateRequest) -> Self:
         """Return the options for short answers to a few rows of each piece of the input."""
         return replace(
             self,
             reader=replace(self.reader, max_piece_records=NUM_SMOKE_ITEMS),
             max_new_tokens=min(self.max_new_tokens, NUM_SMOKE_NEW_TOKENS),
+            allow_cut_off=True,
         )

@@ -39,6 +39,8 @@ Answer = Mapping[str, Any]
 A success has ``response``, an OpenAI response body. A failure has a one-word ``reason`` and an ``error``
 message.
 """
+CUT_OFF = "cut_off"
+"""The reason of a row whose answer has reached the token limit."""
 _FIELD = re.compile(r"\{([A-Za-z_][\w.-]*)\}")
 """Matches a placeholder such as ``{text}`` in the prompt template."""
 _RESPONSES = "/v1/responses"
@@ -223,21 +225,22 @@ def reject_empty(answer: Answer) -> Answer:
 def reject_incomplete(answer: Answer, request: BatchRequest, config: BatchConfig) -> Answer:
     """Turn an empty answer into a failure, and also a chat's answer that the default token limit cut off.
 
-    A limit that the user has chosen may cut answers, and a raw completion usually runs to the limit.
+    A limit that the user has chosen may cut answers, unless they become the documents of a corpus. A raw
+    completion usually runs to the limit.
     """
     answer = reject_empty(answer)
     if "reason" in answer or request.api != "chat" or answer_text(answer)[1] != "length":
         return answer
-    has_own_limit = config.max_new_tokens != BatchConfig.max_new_tokens
+    has_own_limit = config.max_new_tokens != BatchConfig.max_new_tokens and config.column != "text"
     if config.format == "openai":  # an endpoint gets these requests without the job's limit
         limits = (request.body.get(key) for key in ("max_tokens", "max_completion_tokens"))
         has_own_limit = has_own_limit or config.endpoint is not None or any(limits)
-    if has_own_limit:
+    if has_own_limit or config.allow_cut_off:
         return answer
     return failure(
-        "cut_off",
-        f"the answer did not end within the default of {config.max_new_tokens} tokens; set another limit, "
-        "at which answers may be cut: --max-new-tokens 4096",
+        CUT_OFF,
+        f"the answer did not end within {config.max_new_tokens} tokens; raise --max-new-tokens, or keep "
+        "such answers: --set jobs.JOB.config.allow_cut_off=true",
     )
 
 

@@ -20,6 +20,7 @@ from tokenmill.inference.batch.answers import Answers
 from tokenmill.inference.batch.backends import open_backend
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import (
+    CUT_OFF,
     Answer,
     BatchRequest,
     BatchRow,
@@ -37,6 +38,8 @@ __all__: list[str] = []
 _MAX_COUNTED_BYTES = 32_000_000
 """Largest shard whose rows are counted, by reading it once more, to show a total in the progress."""
 _LOG_SECONDS = 30.0
+_MAX_CUT_DOCUMENT_SHARE = 0.5
+"""Share of a generated corpus that may be dropped at the token limit, which small models often reach."""
 
 
 def write(config: BatchConfig, task: Task) -> None:
@@ -44,7 +47,7 @@ def write(config: BatchConfig, task: Task) -> None:
     config = choose_column(config, task)
     with Answers(task) as answers:
         tally = _generate(config, task, answers)
-        tally.check(task)
+        tally.check(task, is_corpus=config.column == "text")
         rows = ((row, _answer(row, answers, config)) for row in read_rows(config, task, Account()))
         if config.format == "openai":
             with task.output(f"results/{task.shard_name}.jsonl") as file:
@@ -72,12 +75,15 @@ class _Tally:
             self.failures[answer["reason"]] += 1
             self.examples.setdefault(answer["reason"], f"{name}: {answer['error']}")
 
-    def check(self, task: Task) -> None:
+    def check(self, task: Task, *, is_corpus: bool) -> None:
         """Log the failures, and raise InputError if there are more than the job tolerates."""
         share = task.job.tolerance.broken_share
         for reason, example in self.examples.items():
             task.log.warning("%d rows have no answer, %s: %s", self.failures[reason], reason, example)
-        if self.failures.total() > share * self.num_rows:
+        num_failed = self.failures.total()
+        if is_corpus and self.failures[CUT_OFF] <= _MAX_CUT_DOCUMENT_SHARE * self.num_rows:
+            num_failed -= self.failures[CUT_OFF]
+        if num_failed > share * self.num_rows:
             [(reason, _)] = self.failures.most_common(1)
             raise InputError(
                 "too many rows have no answer",
