@@ -116,19 +116,9 @@ class TestAfterTraining:
             load_configs("sft", *SECOND_STAGE, *overrides, edition=edition)
             return "trained with the system prompt" in caplog.text
 
-        definition = {"kind": "generative", "name": "valid", "query": "{{text}}", "answers": ["{{label}}"]}
-        Path("valid.yaml").write_text(json.dumps(definition))
-        defined = ("benchmarks.tasks=[valid.yaml]", "benchmarks.chat=true")
-        assert is_warned(*defined)
-        assert not is_warned(*defined, "benchmarks.trained_prompt=false")
         assert not is_warned("benchmarks.tasks=[sums.jsonl]")
         assert is_warned("benchmarks.tasks=[sums.jsonl]", edition=9)
         assert "keeps its old scores" in caplog.text
-        caplog.clear()
-        load_configs(
-            "evaluate", "inputs.checkpoints=router", "items=valid.yaml", "evaluate.config.as_chat=true"
-        )
-        assert "the chats of defined tasks" in caplog.text
 
     def test_keep_old_inputs_reuses_finished_sft_job_after_validation_file_changes(self):
         shutil.rmtree("router")  # it was trained on the files of another folder

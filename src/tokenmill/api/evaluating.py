@@ -67,7 +67,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     endpoint: str
     api_key_file: PathLike
     extra_body: Mapping[str, Any]
-    max_refused_share: float
+    max_refused_share: float | None
     skip: str | Sequence[str]
     limit: int
     shots: int

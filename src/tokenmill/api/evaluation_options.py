@@ -157,13 +157,13 @@ class BenchmarkOptions:
         ),
     ] = 0
     max_refused_share: Annotated[
-        float,
+        float | None,
         _option(
             "--max-refused-share",
             f"Let an endpoint refuse this share of the prompts. The default is {MAX_REFUSED_SHARE}.",
             "SHARE",
         ),
-    ] = MAX_REFUSED_SHARE
+    ] = None
 
     def section(self) -> dict[str, Any]:
         """Return the recipe's section ``benchmarks``, without its models and resources."""

@@ -43,6 +43,7 @@ from tokenmill.run_folder.originals import (
     has_tokenizer,
 )
 from tokenmill.run_folder.reading import folders_of, refuse_swept
+from tokenmill.run_folder.secrets import known_values
 
 __all__ = ["Evaluation"]
 
@@ -78,6 +79,8 @@ def score_models(
     if options.plain:
         section["engine"]["plain"] = True
     _check_endpoint_options(places, options)
+    if options.endpoint and len(set(places.values())) > 1 and not options.dry_run:
+        _refuse_single_served_model(set(places.values()), options.endpoint, options.api_key_file)
     # Find the weights and tokenizers, and build the recipe.
     models = {} if options.endpoint else _resolve_models(places, output, is_dry_run=options.dry_run)
     if curves := _group_checkpoints(models):
@@ -273,6 +276,23 @@ def _check_endpoint_options(places: Mapping[str, str], options: EvaluationRunOpt
                 where=f"--{name}",
                 fix="remove this option",
             )
+
+
+def _refuse_single_served_model(names: set[str], base_url: str, key_file: str | None) -> None:
+    """Raise ConfigError if the server would answer for several names with the only model that it has."""
+    from tokenmill.inference.endpoint import Endpoint  # deferred: the client imports numpy
+
+    key = next(iter(known_values({_KEY_VARIABLE: storage.absolute(key_file)} if key_file else {})), "")
+    with Endpoint(EndpointConfig(base_url=base_url, model=""), key=key) as endpoint:
+        card = endpoint.fetch_model_card()  # no name matches, so only a single model is returned
+    if card:
+        raise ConfigError(
+            "several models are named, but the server has only one",
+            where="--endpoint",
+            expected=str(card.get("id")),
+            got=", ".join(sorted(names)),
+            fix="evaluate each model with the --endpoint that serves it",
+        )
 
 
 def _served_recipe(

@@ -8,7 +8,6 @@ from tokenmill.config.user_functions import load_function
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.core_items import check_core_model
 from tokenmill.evaluation.tasks.suites import PromptingConfig
@@ -71,8 +70,11 @@ class GenerativeConfig:
     """Permission and limits for running generated code."""
     reward: RewardJudgeConfig | None = added(None)  # noqa: RUF009 - None
     """The reward function for tasks and conversations whose judge is ``reward``."""
-    max_refused_share: float = added(MAX_REFUSED_SHARE)
-    """Maximum share of the prompts that an endpoint may refuse. A refusal counts as an empty answer."""
+    max_refused_share: float | None = added(None)
+    """Maximum share of the prompts that an endpoint may refuse. A refusal counts as an empty answer.
+
+    If it is not set, the share is 0.01, and a server error that persists on one prompt ends the job.
+    """
 
     def __post_init__(self) -> None:
         check_range(self, "max_refused_share", at_least=0, at_most=1)

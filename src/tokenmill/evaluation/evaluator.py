@@ -53,7 +53,7 @@ def evaluate_shard(config: EvaluateConfig, task: Task) -> tuple[Record, list[Rec
     # `config.writing` has the options for generating answers. The job's own `as_chat` applies to them too.
     generation = dataclasses.replace(config.writing, as_chat=config.as_chat or config.writing.as_chat)
     with open_backend(task, config.engine, generation, config.endpoint, as_chat=config.as_chat) as opened:
-        backend = dataclasses.replace(opened, own_tasks=find_own_tasks(questions, benchmarks))
+        backend = dataclasses.replace(opened, own_tasks=find_own_tasks(questions))
         header = make_header(config, backend, benchmarks)
         check_template(backend, questions, task)
         records = evaluate_resumably(questions, backend, task, make_journal_key(header))

@@ -16,6 +16,7 @@ from tokenmill.evaluation.grading.replies import opened_reasoning
 from tokenmill.evaluation.grading.sandbox import Sandbox
 from tokenmill.evaluation.results import duplicate_item_error
 from tokenmill.evaluation.scoring import HeldoutText, question_ids
+from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.continuations import TASK as CONTINUATION_TASK
 from tokenmill.evaluation.tasks.continuations import build_continuations
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
@@ -48,13 +49,10 @@ def read_questions(config: EvaluateConfig, task: Task, manager: TaskManager) -> 
     return questions
 
 
-def find_own_tasks(questions: Sequence[Question], manager: TaskManager) -> frozenset[str]:
-    """Return the names of the evaluation tasks whose questions come from the user's own data.
-
-    Benchmarks and task definitions are left out, because they define their own prompts.
-    """
+def find_own_tasks(questions: Sequence[Question]) -> frozenset[str]:
+    """Return the names of the tasks whose questions come from the user's own rows or definitions."""
     task_names = {question.task for question in questions if not isinstance(question, HeldoutText)}
-    benchmark_names = {*manager.benchmarks, CONTINUATION_TASK}
+    benchmark_names = {*BENCHMARKS, CONTINUATION_TASK}
     return frozenset(name for name in task_names if name.partition(":")[0] not in benchmark_names)
 
 

@@ -19,7 +19,6 @@ from tokenmill.evaluation.grading.replies import (
     reply_limits,
 )
 from tokenmill.evaluation.grading.tool_calls import dump_value, parse_served
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.scoring import choice_record
 from tokenmill.evaluation.tasks.items import Item, Problem
@@ -141,7 +140,7 @@ def _generate_batch(
         )
         samples_by_prompt: _Replies = {}
         for prompt, samples in zip(prompts, outputs, strict=True):
-            if config.max_refused_share <= MAX_REFUSED_SHARE:
+            if config.max_refused_share is None:
                 _refuse_server_errors(prompt, samples)
             opening = "" if is_chat else opened_reasoning(prompt.text)
             samples_by_prompt[prompt] = [_with_reasoning(sample, opening) for sample in samples]

@@ -23,9 +23,8 @@ from tokenmill.config.values import nearest
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import track_results
 from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
-from tokenmill.evaluation.grading.diagnosis import check_refusals
+from tokenmill.evaluation.grading.diagnosis import check_refusals, check_timeouts
 from tokenmill.evaluation.headers import merge_headers
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, report, summarise
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -166,7 +165,8 @@ def _write_results(header: Record, records: Sequence[Record], task: Task, checkp
     answers = [record for record in records if record["kind"] == "answer"]
     refused = [record for record in answers if "refusal" in record]
     generation_options = header["config"].get("writing", {})
-    check_refusals(refused, len(answers), generation_options.get("max_refused_share", MAX_REFUSED_SHARE))
+    check_refusals(refused, len(answers), generation_options.get("max_refused_share"))
+    check_timeouts(answers, task.job.tolerance.broken_share)
 
     results = summarise(header, records, classifies=has_change(task, Change.CLASSIFICATION_SCORES))
     with task.output(f"results/{checkpoint_name or 'results'}.json") as file:

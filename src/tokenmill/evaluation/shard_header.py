@@ -13,7 +13,6 @@ from tokenmill.config.values import plain
 from tokenmill.evaluation.backend import ModelBackend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.headers import dump_journal_key
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import DETAILS_VERSION
 from tokenmill.evaluation.tasks.core import CORE_TASKS
@@ -109,7 +108,7 @@ def _describe_generation(writing: GenerativeConfig, values: dict[str, Any]) -> d
         del values["trained_prompt"]
     if writing.system_prompt is None:
         del values["system_prompt"]
-    if writing.max_refused_share == MAX_REFUSED_SHARE:
+    if writing.max_refused_share is None:
         del values["max_refused_share"]
     values["sampling"] = plain(writing.sampling)  # without added fields at their default
     return values

@@ -32,7 +32,6 @@ from tokenmill.evaluation.harness.config import HarnessConfig
 from tokenmill.evaluation.harness.jobs import harness_jobs
 from tokenmill.evaluation.harness.prepare import write_requests
 from tokenmill.evaluation.harness.task_files import YAML_SUFFIXES, find_task_files, is_task_file
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REPLY, REWARD, make_whole_files
@@ -391,7 +390,7 @@ class Benchmarking:
         if names_function(self._judge):
             conversations["judge"] = REWARD
             writing["reward"] = locate_function(self._judge, self._where("judge"))
-        if options.max_refused_share != MAX_REFUSED_SHARE:
+        if options.max_refused_share is not None:
             writing["max_refused_share"] = options.max_refused_share
         if options.trained_prompt is not None:  # else the edition decides
             writing["trained_prompt"] = options.trained_prompt
@@ -419,12 +418,13 @@ class Benchmarking:
     def _check_system_prompt(self) -> None:
         """Raise ConfigError if a system prompt is given but none of the user's rows is sent as a chat."""
         has_conversations = self._task_kinds.has_conversations and self._options.chat is not False
-        has_own_chats = has_conversations or (self._task_kinds.has_own_rows and self._is_chat)
+        has_own_tasks = self._task_kinds.has_own_rows or self._files.definitions or self._task_files
+        has_own_chats = has_conversations or (has_own_tasks and self._is_chat)
         if self._options.system is not None and not has_own_chats:
             raise ConfigError(
                 "a system prompt is given, but no task uses it",
                 where=self._where("system"),
-                expected="your own rows in chat format; benchmarks and defined tasks keep their prompts",
+                expected="your own rows in chat format; benchmarks keep their prompts",
                 fix="remove the option",
             )
 
@@ -744,24 +744,15 @@ class Benchmarking:
         return self._is_chat or (self._task_kinds.has_conversations and self._options.chat is None)
 
     def _warn_of_unused_prompts(self) -> None:
-        """Warn if the evaluated chats lack the prompt that a model was trained with.
-
-        In the current edition, only tasks from definition files cause the warning, and published benchmarks
-        do not.
-        """
+        """Warn if the chats of a run that an earlier release began lack a model's trained prompt."""
         options = self._options
+        if has_change(self._edition, Change.OWN_ROWS_AS_TRAINED):
+            return
         if options.trained_prompt is not None or not self._has_chats():
             return
-        fix = self._option("trained_prompt")
-        if not has_change(self._edition, Change.OWN_ROWS_AS_TRAINED):
-            choice = PromptChoice(system_prompt=options.system, options=options.chat_template_kwargs)
-            chats = "the chats of this run, which was started by an earlier release and keeps its old scores"
-            fix += ", or use another --run-dir for your own rows"
-        elif self._is_chat and (self._files.definitions or self._task_files):
-            choice = PromptChoice(options=options.chat_template_kwargs)
-            chats = "the chats of defined tasks"
-        else:
-            return
+        choice = PromptChoice(system_prompt=options.system, options=options.chat_template_kwargs)
+        chats = "the chats of this run, which was started by an earlier release and keeps its old scores"
+        fix = f"{self._option('trained_prompt')}, or use another --run-dir for your own rows"
         trained = {name: facts.trained_prompt for name, facts in self._model_facts.items()}
         for warning in describe_unused(trained, choice, chats, fix):
             _log.warning("%s", warning)

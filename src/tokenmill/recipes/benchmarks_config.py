@@ -11,7 +11,6 @@ from typing import Any
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
-from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 
 __all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]
 
@@ -76,8 +75,8 @@ class BenchmarksConfig:
     """Encoding of files of conversations that are not Unicode, such as ``cp1252``."""
     sheet: str = added("")
     """The sheet to read from a workbook of conversations. Empty: the only visible sheet that has values."""
-    max_refused_share: float = added(MAX_REFUSED_SHARE)
-    """The largest share of prompts that an endpoint may refuse. A refusal counts as an empty answer."""
+    max_refused_share: float | None = added(None)
+    """The share of prompts that an endpoint may refuse, by default 0.01. They count as empty answers."""
     skip: tuple[str, ...] = ()
     """Benchmarks of the suite to leave out."""
     limit: int = 0

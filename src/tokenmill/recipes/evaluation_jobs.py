@@ -28,7 +28,7 @@ from tokenmill.evaluation.tasks.own_files import (
     sort_task_files,
 )
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
-from tokenmill.inference.trained_prompt import PromptChoice, describe_unused, read_model_defaults
+from tokenmill.inference.trained_prompt import read_model_defaults
 from tokenmill.inputs.adapter_names import is_adapter
 from tokenmill.inputs.finder import InputFinder, is_bare_name
 from tokenmill.listing.input_files import InputFile
@@ -164,8 +164,6 @@ def _with_task_files(draft: RecipeDraft, job: str, models: list[_GivenModel]) ->
     is_written_by_job = any(sources.get(port, "").partition(".")[2] for port in ("tasks", "shots"))
     if not is_written_by_job and (files.definitions or all_files.has_own_rows(reading_config)):
         defaults = {model.name: _read_defaults(model) for model in models}
-        if all_files.definitions:
-            _warn_of_unused_prompts(defaults, options, job)
         trained_columns = {name: model_defaults.columns for name, model_defaults in defaults.items()}
         if columns := all_files.choose_columns(reading_config, trained_columns):
             config["conversations"] = {**read_mapping(config, "conversations"), "columns": columns}
@@ -229,20 +227,6 @@ def _list_files(draft: RecipeDraft, key: str, value: Any) -> list[InputFile]:
 
 def _read_defaults(model: _GivenModel) -> PromptDefaults:
     return read_model_defaults(resolve_model(model.url, is_dry_run=True))
-
-
-def _warn_of_unused_prompts(defaults: dict[str, PromptDefaults], options: EvaluateConfig, job: str) -> None:
-    """Warn if the chats of defined tasks lack the prompt that a model was trained with.
-
-    There is no warning if the user has set ``trained_prompt`` to true or false.
-    """
-    writing = options.writing
-    if writing.trained_prompt != "own_rows" or not (options.as_chat or writing.as_chat):
-        return
-    choice = PromptChoice(options=writing.chat_template_kwargs)
-    fix = f"--set jobs.{job}.config.writing.trained_prompt=true"
-    for warning in describe_unused(defaults, choice, "the chats of defined tasks", fix):
-        _log.warning("%s", warning)
 
 
 def _with_more_paths(draft: RecipeDraft, job: str, port: str, paths: list[str]) -> RecipeDraft:

@@ -142,7 +142,7 @@ def tokens_needed(
             lengths.append(_measure_own_rows(rows, row_tokenizer, config))
         elif name not in BENCHMARKS:
             rows = list(manager.without_shots().read(piece, limit))
-            lengths.append(_measure_own_rows(rows, task_tokenizer, config))
+            lengths.append(_measure_own_rows(rows, row_tokenizer, config))
         needed[task] = max(lengths)
     return needed
 

@@ -19,6 +19,7 @@ from tokenmill.evaluation.grading.answers import (
     pass_at_k,
     sample_metrics,
 )
+from tokenmill.evaluation.grading.diagnosis import check_timeouts
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.evaluation.tasks.items import Problem
 
@@ -118,7 +119,12 @@ def test_number_grader_extracts_no_answer_from_text_without_a_number() -> None:
         ("dog", ["cat", "mouse"], 0, 0),
         ("", [""], 1, 1),
         ("", ["cat"], 0, 0),
-        ("a", ["the"], 1, 1),
+        ("A.", ["a"], 1, 1),
+        ("a", ["the"], 0, 0),
+        ("-5", ["5"], 0, 0),
+        ("1.5", ["15"], 0, 0),
+        ("C++", ["C#"], 0, 0),
+        ("$1,000.", ["1000"], 1, 1),
     ],
 )
 def test_text_grader_computes_exact_match_and_f1(
@@ -334,3 +340,9 @@ def test_multi_sample_metrics_include_mean_scores_pass_at_k_and_majority_vote() 
         GradedAnswer(extracted=None, right=right, scores={"passed": float(right)}) for right in (True, False)
     ]
     assert sample_metrics(programs) == {"passed": 0.5, "pass_at_1": 0.5}
+
+
+def test_evaluation_fails_if_many_comparisons_run_out_of_time() -> None:
+    check_timeouts([{"remarks": ["checker_timeout", ""]}], 0.01)
+    with pytest.raises(InputError, match="broken_share"):
+        check_timeouts([{"remarks": ["checker_timeout", ""]}] * 2, 0.01)

@@ -156,7 +156,7 @@ class TaskMetrics:
             as_chat=options.as_chat,
             engine=Engine(policy_engine.model, engine_config, self._state),
             tokenizer=self._session.tokenizer,
-            own_tasks=find_own_tasks(task.questions, task.manager),
+            own_tasks=find_own_tasks(task.questions),
         )
         return add_prompts(backend, read_job_defaults(self._state))
 

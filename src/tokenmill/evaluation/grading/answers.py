@@ -165,7 +165,18 @@ def _normalise_number(text: str) -> str:
     return text.replace(",", "").replace("$", "").rpartition("#### ")[2].removesuffix(".")
 
 
-_PUNCTUATION = str.maketrans("", "", string.punctuation)
+_PUNCTUATION = re.compile(
+    rf"""
+    (?P<kept>
+        (?<!\w) [-<>] (?=\.?\d)    # the sign of a number
+      | (?<![a-z.]) \. (?=\d)    # a decimal point
+      | (?<=\d) \s* [-+*/^:<>] \s* (?=\d)    # an operator
+      | (?<=[a-z]) [+\#]+ (?!\w)    # as in C++ and C#
+    )
+    | [{re.escape(string.punctuation)}]
+    """,
+    re.VERBOSE,
+)
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
 
 
@@ -173,6 +184,7 @@ def _text(text: str, answers: Sequence[str]) -> GradedAnswer:
     """Judge a short text by exact match and by F1 over its words, as SQuAD does (arXiv 1606.05250, 6.1).
 
     Case, punctuation, articles and white space are ignored; the best of the accepted answers counts.
+    Unlike in SQuAD, symbols that change a number or a name stay, and so does a text of only "A" or "?".
     """
     predicted = _normalise_text(text)
     accepted = [_normalise_text(answer) for answer in answers]
@@ -182,7 +194,9 @@ def _text(text: str, answers: Sequence[str]) -> GradedAnswer:
 
 
 def _normalise_text(text: str) -> str:
-    return " ".join(_ARTICLES.sub(" ", text.lower().translate(_PUNCTUATION)).split())
+    text = text.lower()
+    words = _PUNCTUATION.sub(lambda match: (match["kept"] or "").strip(), text)
+    return " ".join(_ARTICLES.sub(" ", words).split() or words.split() or text.split())
 
 
 def _f1(predicted: Sequence[str], expected: Sequence[str]) -> float:

@@ -11,8 +11,10 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.evaluation.grading.answers import PYTHON
+from tokenmill.errors import InputError
+from tokenmill.evaluation.grading.answers import PYTHON, TIMEOUT
 from tokenmill.evaluation.grading.replies import ModelResponse, has_reasoning
+from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.endpoint.faults import check_refused_share
@@ -171,14 +173,14 @@ def _missing_answer_warnings(records: Sequence[Record], num_answers: int) -> Ite
         )
 
 
-def check_refusals(refused: Sequence[Record], num_problems: int, max_share: float) -> None:
+def check_refusals(refused: Sequence[Record], num_problems: int, max_share: float | None) -> None:
     """Raise ``InputError`` if the endpoint refused more than ``max_share`` of all problems."""
     if refused:
         first = refused[0]
         check_refused_share(
             len(refused),
             num_problems,
-            max_share,
+            MAX_REFUSED_SHARE if max_share is None else max_share,
             where=f"{first['task']}/{first['id']}, the first of {len(refused):,} so far",
             got=first["refusal"],
             way_out="count refused prompts as empty answers: "
@@ -242,3 +244,17 @@ def _tasks_of(results: Mapping[str, Any], name: str) -> Iterator[Mapping[str, An
 def warnings_of(results: Mapping[str, Any]) -> list[str]:
     """Return the warnings of all tasks, each prefixed with the name of its task."""
     return [f"{name}: {text}" for name, task in results["tasks"].items() for text in task.get("warnings", ())]
+
+
+def check_timeouts(records: Sequence[Record], max_share: float) -> None:
+    """Raise ``InputError`` if so many comparisons ran out of time that the score may be too low."""
+    remarks = [remark for record in records for remark in record.get("remarks", ())]
+    num_timeouts = remarks.count(TIMEOUT)
+    if num_timeouts > max(1, max_share * len(remarks)):
+        raise InputError(
+            "too many answers could not be compared with the correct answer in time",
+            where=f"the details whose remarks are {TIMEOUT}",
+            expected=f"at most {max_share:.3g} of {len(remarks):,} answers",
+            got=f"{num_timeouts:,}",
+            fix="count these answers as wrong: --set jobs.JOB.tolerance.broken_share=1",
+        )

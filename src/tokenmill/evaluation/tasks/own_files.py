@@ -445,9 +445,21 @@ def _match_names(names: Sequence[str], task: str, split_pattern: str) -> list[st
 
 
 def _choose_split(names: Sequence[str], task: str) -> list[str]:
-    """Return the file names of the preferred split, and warn about the task's other files."""
+    """Return the file names of the preferred split, and warn about the task's other files.
+
+    Raises:
+        ConfigError: a file that would not be read is the test split, or looks like a part of the rows.
+    """
     chosen = next(filter(None, (_match_names(names, task, split) for split in _SPLITS)), [])
-    for name in sorted({*names} - {*chosen, *_match_names(names, task, r"\.train")}):
+    unread = sorted({*names} - {*chosen, *_match_names(names, task, r"\.train")})
+    test_files = _match_names(unread, task, r"\.(test|(test\.)?(part[-_]?)?\d{1,5})")
+    if test_files:
+        raise ConfigError(
+            f"it is unclear which files hold the rows of the task {task}",
+            got=", ".join([*chosen, *test_files]),
+            fix="list the files to score among the tasks, next to the definition",
+        )
+    for name in unread:
         _log.warning("%s is not read for the task %s; to score it, list it among the tasks", name, task)
     return chosen
 
