@@ -229,7 +229,8 @@ def test_every_option_of_tgi_has_its_effect_or_is_refused(client):
         )
 
     plain = ask().json()
-    assert ask(best_of=1, watermark=False, unknown=1).json() == plain
+    assert ask(best_of=1, watermark=False, unknown=None).json() == plain
+    assert "max_tokens" in ask(max_tokens=1).json()["error"]
     for name, value in (("repetition_penalty", 5), ("frequency_penalty", -2)):
         assert ask(**{name: value}).json()["generated_text"] != plain["generated_text"]
     details = ask(truncate=1, top_n_tokens=2, decoder_input_details=True).json()["details"]

@@ -17,7 +17,7 @@ from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.api.bodies import random_seed
 from tokenmill.inference.api.grammars import OutputConstraint
 from tokenmill.inference.api.prompts import check_context, raw_ids
-from tokenmill.inference.api.reading import NEUTRAL, check_neutral
+from tokenmill.inference.api.reading import check_neutral
 from tokenmill.inference.generation.batching import TextRequest, TokenScore
 from tokenmill.inference.generation.detokenise import TextStream, new_text, stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
@@ -51,7 +51,7 @@ class Grammar(BaseModel):
 
 
 class Parameters(RequestBody):
-    """TGI's generation options. Unsupported options are rejected and unknown ones ignored, as in TGI."""
+    """TGI's generation options. Any other option is rejected, unless its value has no effect."""
 
     model_config = ConfigDict(extra="allow", allow_inf_nan=False)
 
@@ -105,7 +105,7 @@ class _Generation:
         self._options = options
         self._tokenizer = tokenizer
         for name, value in (options.model_extra or {}).items():
-            if name in NEUTRAL:
+            if value is not None:
                 check_neutral(name, value)
         service.check_size(1, options.stop)
         self._stops = [stop for stop in options.stop if stop]
