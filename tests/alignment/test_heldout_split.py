@@ -20,10 +20,12 @@ from tokenmill.alignment.heldout.survey import split_questions
 from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
 from tokenmill.alignment.preparing.templates import CHATML_TEMPLATE
 from tokenmill.alignment.rows import read_question
+from tokenmill.alignment.verdict.assessor import check_unseen
 from tokenmill.alignment.verdict.scores import MIN_QUESTIONS
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.cli import app
 from tokenmill.config import yaml_values
+from tokenmill.errors import InputError
 from tokenmill.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
 from tokenmill.tokens.tokenizer import train
 
@@ -333,3 +335,11 @@ def test_validation_rows_prompted_differently_from_training_rows_cause_a_warning
     try_rows(options, task, TOKENIZER)
     assert [subject in each for each in list_warnings(options, task, TOKENIZER)] == [True] * bool(subject)
     assert ("validation rows differ" in str(task.report.figures)) == bool(subject)
+
+
+def test_best_step_is_not_chosen_on_validation_questions_that_are_trained_on(tmp_path):
+    rows = write_rows(tmp_path / "train.jsonl", rows_of(text(seed, 12) for seed in range(9)))
+    given = write_rows(tmp_path / "dev.jsonl", rows_of([text(0, 12), "new"]))
+    _, heldout = prepare(tmp_path, DEFAULTS | {"heldout_share": 0}, rows=rows, heldout_rows=given)
+    with pytest.raises(InputError, match=r"(?s)best step cannot be chosen.*got: 1"):
+        check_unseen(heldout)

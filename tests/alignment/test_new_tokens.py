@@ -110,6 +110,9 @@ def test_transformers_and_gguf_read_added_tokens_from_exported_model(tmp_path):
     assert fields["tokenizer.ggml.tokens"].contents()[ids[0] :] == TEXTS
     kinds = [gguf.TokenType.USER_DEFINED, gguf.TokenType.CONTROL, gguf.TokenType.CONTROL]
     assert fields["tokenizer.ggml.token_type"].contents()[ids[0] :] == kinds
+    imported = run_job(IMPORT, {}, tmp_path / "import", model=files(tmp_path / "folder"))
+    with pytest.raises(ConfigError, match="embeddings untrained"):
+        run_job("sft", SHORT | {"lora": {"rank": 2}}, tmp_path / "sft", **prepare(tmp_path, imported))
 
 
 @pytest.mark.slow_except("untied-5")

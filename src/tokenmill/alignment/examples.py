@@ -345,6 +345,7 @@ class Examples:
             * each of ``PROMPT_SETTINGS`` that all training rows share.
             * ``has_eval_data``: set if validation rows were given.
             * ``num_copied``: the number of validation examples with a near-copy among the training rows.
+            * ``num_repeated``: the number of these whose very question is among the training rows.
             * ``columns``: as in ``Tuning``.
             * each of ``_RECORDED_OPTIONS`` that is set.
     """
@@ -525,8 +526,9 @@ def _merge_origins(origins: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     merged |= {name: origins[0][name] for name in _RECORDED_OPTIONS if name in origins[0]}
     if columns := {key: name for origin in origins for key, name in origin.get("columns", {}).items()}:
         merged["columns"] = columns
-    if num_copied := sum(origin.get("num_copied", 0) for origin in origins):
-        merged["num_copied"] = num_copied
+    for key in ("num_copied", "num_repeated"):
+        if count := sum(origin.get(key, 0) for origin in origins):
+            merged[key] = count
     for name in PROMPT_SETTINGS:
         # None: a shard without training rows. A shard whose rows differ lacks the key.
         values = [origin[name] for origin in origins if origin.get(name) is not None]

@@ -50,6 +50,8 @@ __all__ = [
     "read_model",
 ]
 
+UNTRAINED_TOKENS_NAME = "untrained_tokens.json"
+"""The file in which an export lists the tokens that were added to its model, and not trained yet."""
 _CONFIG_NAME = "config.json"
 _WEIGHT_SUFFIXES = (".safetensors", ".bin")
 _GGUF_HEAD_BYTES = 4096
@@ -290,7 +292,11 @@ def read_model(model: StoredModel, implementation: str = "auto") -> ModelSummary
         VersionError: another version of tokenmill wrote the checkpoint.
     """
     if model.kind == "huggingface":
-        return replace(_read_huggingface(model.url, implementation), num_mtp_layers=_count_mtp_blocks(model))
+        return replace(
+            _read_huggingface(model.url, implementation),
+            num_mtp_layers=_count_mtp_blocks(model),
+            has_new_tokens=UNTRAINED_TOKENS_NAME in model.files,
+        )
     if model.kind == "gguf":
         file = _open_gguf(model)
         return _read_gguf(file) if file else ModelSummary()

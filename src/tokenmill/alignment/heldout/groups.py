@@ -65,6 +65,8 @@ MIN_USEFUL_GROUPS = 6
 The value is not imported from the verdict, since the examples must not change when the verdict's rules do.
 """
 _LARGE_SHARE = 0.25
+_REPEATED = 2
+"""The overlap of a question that is on both sides. It is 1 if only near-copies are, and otherwise 0."""
 _MIN_GROUPS_PER_CLASS = 5
 """Answers count as class labels if there are at least this many groups per distinct answer."""
 _MIN_CLASS_ROWS = 3
@@ -110,6 +112,8 @@ class RowSide(NamedTuple):
     """Whether the row's near-copies include both training rows and rows given for validation."""
     group: int | None = None
     """The number of the row's group. None if the group is neither held out nor has a validation row."""
+    is_repeated: bool = False
+    """Whether the row's very question is both trained on and given for validation."""
 
 
 def find_side(sides: Array, spelling: int) -> RowSide:
@@ -117,22 +121,22 @@ def find_side(sides: Array, spelling: int) -> RowSide:
     column = sides[0].searchsorted(np.uint64(spelling))
     if column == sides.shape[1] or int(sides[0, column]) != spelling:
         return RowSide()
-    _, is_heldout, is_copied, group = sides[:, column].tolist()
-    return RowSide(bool(is_heldout), bool(is_copied), group)
+    _, is_heldout, overlap, group = sides[:, column].tolist()
+    return RowSide(bool(is_heldout), bool(overlap), group, is_repeated=overlap == _REPEATED)
 
 
 def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     """Decide which rows are held out.
 
-    Returns an array whose first row has sorted spellings, and whose other rows have the fields of
-    ``RowSide``. It lists only the questions of groups that are held out or have a row given for validation.
+    Returns an array with four rows: the sorted spellings, whether each is held out, its overlap, and its
+    group. It lists only the questions of groups that are held out or have a row given for validation.
 
     Args:
         table: the fingerprints of all rows.
         amount: how much to hold out of the rows that the user did not give for validation.
     """
     if not len(table):
-        return np.zeros((1 + len(RowSide._fields), 0), np.uint64)
+        return np.zeros((4, 0), np.uint64)
     if amount.num_rows:  # hold out single rows, at most half of them, each as a group of its own
         chosen = np.unique(table[table[:, IS_GIVEN] == 0, SPELLING])
         chosen = chosen[: min(amount.num_rows, len(chosen) // 2)]
@@ -165,7 +169,9 @@ def choose_sides(table: Array, amount: HeldoutAmount) -> Array:
     for side in (is_given, ~is_given):
         is_copied &= np.bincount(copies[spelling_of_row[side]], minlength=len(copies))[copies] > 0
     is_listed = (is_heldout | has_given)[groups]
-    fields = spellings, is_heldout[groups], is_copied, groups
+    shared_spellings = np.intersect1d(table[is_given, SPELLING], table[~is_given, SPELLING])
+    is_repeated = is_copied & np.isin(spellings, shared_spellings)
+    fields = spellings, is_heldout[groups], np.where(is_repeated, _REPEATED, is_copied), groups
     return np.stack([column[is_listed].astype(np.uint64) for column in fields])
 
 

@@ -86,14 +86,21 @@ def split_examples(
             continue
         if files.has_given:
             heldout_settings.append(row.prompt_settings)
-        if side.is_copied:
-            origin["num_copied"] = origin.get("num_copied", 0) + len(row.examples)
+        _count_copies(origin, side, len(row.examples))
         for example in row.examples:
             yield True, example if side.group is None else GroupedExample(**vars(example), group=side.group)
     for name, text in OTHER_PROMPT_WARNINGS.items():
         if origin.get(name) is not None:  # only what all training rows share becomes a default
             notes[text] = sum(settings[name] != origin[name] for settings in heldout_settings)
     report_notes(task, "Notes on the rows", +notes)  # unary plus drops the notes with a count of 0
+
+
+def _count_copies(origin: dict[str, Any], side: RowSide, num_examples: int) -> None:
+    """Count a validation row's examples in ``origin`` if the training rows have a copy of it."""
+    if side.is_copied:
+        origin["num_copied"] = origin.get("num_copied", 0) + num_examples
+    if side.is_repeated:
+        origin["num_repeated"] = origin.get("num_repeated", 0) + num_examples
 
 
 def _prefer_given_rows(config: PrepareConfig, task: Task, files: RowFiles) -> PrepareConfig:

@@ -30,6 +30,9 @@ from tokenmill.run_folder.compatibility import Change, has_change
 
 __all__: list[str] = []
 
+_MAX_REPEATED_SHARE = 0.2
+"""Share of the validation rows that may also be trained on. Short questions repeat in published splits."""
+
 _ROUNDING_SHARE = 0.005
 """Relative difference up to which two measurements count as equal apart from rounding."""
 
@@ -78,6 +81,20 @@ class Rewarded(Protocol):
         """
 
 
+def check_unseen(heldout: Examples) -> None:
+    """Raise InputError if so many validation rows are trained on that the best step would overfit."""
+    num_repeated = heldout.origin.get("num_repeated", 0)
+    if num_repeated > _MAX_REPEATED_SHARE * len(heldout):
+        raise InputError(
+            "the best step cannot be chosen, since the validation questions are among the training rows",
+            where="--eval-data, or the validation split",
+            expected=f"at most {_MAX_REPEATED_SHARE:g} of the {len(heldout):,} validation rows",
+            got=f"{num_repeated:,}",
+            fix="remove these rows from one of the two, or use --validation-share 0.05 instead; or train "
+            "without --keep-best and early stopping",
+        )
+
+
 def _are_alike(first: Scores | None, second: Scores | None) -> bool:
     """Return whether two measurements agree, up to the rounding differences between parallel layouts."""
     if first is None or second is None or (first.metric, first.weights) != (second.metric, second.weights):
@@ -123,6 +140,8 @@ class Assessor:
         self._num_since_best = 0
         self._saved_best_steps: list[int] = []
         self._check_options()
+        if self._config.keep_best or self._config.early_stopping_patience:
+            check_unseen(method.subject.heldout)
         # A job that an earlier release started, and any repetition of it, must end with the weights that this
         # earlier release would have chosen.
         self._reads_start = has_change(session.task, Change.BEST_STEP_FROM_START)

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import CARRIED_PREFIX, CONTEXT_KEY, TUNING_KEY
+from tokenmill.checkpoint.index import CARRIED_PREFIX, CONTEXT_KEY, NEW_TOKENS_KEY, TUNING_KEY
 from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.config.values import plain
@@ -39,6 +39,7 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.huggingface.families import tensor_table, write_config
 from tokenmill.models.huggingface.quantise import Gptq, Nf4, QuantisedFormat
 from tokenmill.models.mtp_weights import with_mtp, without_mtp
+from tokenmill.models.stored import UNTRAINED_TOKENS_NAME
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Task
@@ -285,6 +286,8 @@ def _build_folder(
     extra_files[CARD_NAME] = _build_folder_card(config, opened, tokenizer, has_encoders=has_encoders)
     if tokenizer is not None and has_encoders:
         extra_files |= build_processor_files(tokenizer, defaults)
+    if NEW_TOKENS_KEY in opened.state.extra:
+        extra_files[UNTRAINED_TOKENS_NAME] = storage.dump_json(opened.state.extra[NEW_TOKENS_KEY], indent=2)
     for name, data in itertools.chain(extra_files.items(), model_files):
         yield name, _with_token_ids(data, tokenizer) if name == CONFIG_NAME else data
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import ORIGIN_KEY, TUNING_KEY
+from tokenmill.checkpoint.index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.checkpoint.sources import SourceFiles
 from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.errors import InputError
@@ -29,7 +29,7 @@ from tokenmill.models.huggingface.convert import (
     exact_names_of,
     join_views,
 )
-from tokenmill.models.stored import find_model, load_own_tokenizer
+from tokenmill.models.stored import UNTRAINED_TOKENS_NAME, find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.encoders import split_encoders
 from tokenmill.run_folder.compatibility import Change, has_change
@@ -195,6 +195,9 @@ class _Importer:
             origin = name_in_transformers(model.folder_url)
             if origin:
                 extra[ORIGIN_KEY] = origin
+            tokens_url = storage.join(model.folder_url, UNTRAINED_TOKENS_NAME)
+            if storage.exists(tokens_url):
+                extra[NEW_TOKENS_KEY] = storage.read_json(tokens_url)
         sizes = asdict(self._sizes)
         # Leave out options that are off and that the frozen code of a started run may not know.
         del sizes["init_std"], sizes["num_mtp_layers"]
