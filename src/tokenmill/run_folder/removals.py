@@ -198,6 +198,12 @@ def _list_generated_ids(run_url: str, records: Iterable[Mapping[str, Any]]) -> s
     return generated
 
 
+def _list_doubtful_ids(record: Mapping[str, Any]) -> list[str]:
+    """Return the plain numbers among the ids of a removal that found rows. Many tables number rows alike."""
+    ids = record.get("ids", ()) if record.get("documents") else ()
+    return [doc_id for doc_id in ids if doc_id.isdecimal()]
+
+
 def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input: bool = False) -> None:
     """Copy removal records into a run from the runs that it continues or repeats.
 
@@ -233,8 +239,7 @@ def inherit_removals(run_url: str, other_urls: Iterable[str], *, has_same_input:
             else:
                 record["earlier_ids"] = sorted(generated.intersection(record.get("ids", ())))
                 record["generated_ids"] = []
-                if record.get("documents"):  # it has removed rows, and many tables number their rows alike
-                    record["doubtful_ids"] = [doc_id for doc_id in record["ids"] if doc_id.isdecimal()]
+                record["doubtful_ids"] = _list_doubtful_ids(record) or None
             # The copy has removed nothing from this run, so its counts and lists start empty.
             no_effects = {"num_documents": 0, "num_tokens": 0, "shards": [], "trainings": [], "left": []}
             origin = record.get("origin") or other_run

@@ -58,8 +58,8 @@ _NO_PASSWORD = lazy_pattern(
     r"(?i)\$[{(]|\{\w*\}|\{\{|%[(sd]|<%|://|^[~.]*/|^--|^\W*$"
     r"|^(?:\$[\w:.]+|[%@]\w+[%@]|<.*>|\[.*\]|\{.*\}|[:@]\w+|pwd?|x+)$|^\D*pass(?:w|e\b|\b)\D*$"
     r"|^(?:str|string|text|hidden|required|optional|none|null|true|false|yes|no)(?:$|\|)"
-    r"|^(?:senha|wachtwoord|kennwort|salasana|paro(?:la|le|ol)|[gh]eslo|lozinka|adgangskode|kodeord|clave"
-    r"|contras[ei]n\w+):?$"
+    r"|^(?:senha|wachtwoord|kennwort|salasana|paroo?l[ae]?|[gh]eslo|lozinka|adgangskode|kodeord|clave"
+    r"|pasahitza|contras[ei]n\w+):?$"
 )
 """Matches what stands in a password's place without being one: a reference, a label or a type."""
 _LABEL_PREFIX = lazy_pattern(
