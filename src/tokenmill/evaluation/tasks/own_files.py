@@ -448,7 +448,7 @@ def _choose_split(names: Sequence[str], task: str) -> list[str]:
     """Return the file names of the preferred split, and warn about the task's other files.
 
     Raises:
-        ConfigError: a file that would not be read is the test split, or looks like a part of the rows.
+        ConfigError: a file that would not be read is the test split, or a numbered part of the rows.
     """
     chosen = next(filter(None, (_match_names(names, task, split) for split in _SPLITS)), [])
     unread = sorted({*names} - {*chosen, *_match_names(names, task, r"\.train")})
