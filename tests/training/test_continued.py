@@ -26,6 +26,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layer_configs import ExpertsConfig
+from tokenmill.recipes.begun import keep_trainings
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.hardware import Hardware
@@ -100,13 +101,21 @@ def test_explicit_default_overrides_checkpoint_model_and_plan_and_job_report_it(
 
 
 @pytest.mark.not_quick
-def test_job_applies_the_published_balance_loss_of_an_imported_moe(inputs, tmp_path):
+def test_job_applies_the_published_balance_loss_of_an_imported_moe(inputs, tmp_path, monkeypatch):
     losses = {"router_aux_loss_coef": 0.02}
     experts = ExpertsConfig(num_experts=4, num_active=1, intermediate_size=16, published_losses=losses)
     model = replace(MODEL, experts=experts, model_type="mixtral")
     given = inputs | {"checkpoint": write_import(tmp_path / "start", model)}
     one(tmp_path / "job", given, changed(model=None, num_steps=2))
     assert saved(tmp_path / "job").state.model["experts"]["balance_loss"] == 0.01
+
+    # A training that has begun without it continues without it, also in another folder.
+    with monkeypatch.context() as patch:
+        patch.setattr("tokenmill.models.continued.find_balancing", lambda _: {})
+        one(tmp_path / "begun", given, changed(model=None, num_steps=2))
+    resumed = given | {"resume_from": list(map(str, (tmp_path / "begun/progress/step-000002").iterdir()))}
+    one(tmp_path / "more", resumed, changed(model=None, num_steps=3))
+    assert saved(tmp_path / "more", 3).state.model == plain(model)
 
 
 @pytest.mark.not_quick
@@ -161,6 +170,17 @@ def test_started_job_is_kept_only_if_its_model_already_has_the_explicit_default(
     now = recipes.load_recipe(write_recipe(tmp_path, given, model=SIZES | {"rope_theta": 10_000.0}))
     kept = keep_begun_trainings(now, str(tmp_path / "run"))
     assert kept.jobs[0].config == (earlier if is_kept else now).jobs[0].config
+
+
+def test_job_that_has_begun_with_a_written_default_decay_keeps_its_identity(given, tmp_path):
+    def load(**options):
+        optimizer = {"kind": "torch.optim.SGD", **options}
+        return recipes.load_recipe(write_recipe(tmp_path, given, optimizer=optimizer))
+
+    run_url = str(tmp_path / "run")
+    assert keep_trainings(load(weight_decay=0.1), {}, run_url).jobs[0].config != load().jobs[0].config
+    write_import(Path(lay_out(load(), run_url)["train"].folder.url) / "progress/step-000002")
+    assert keep_trainings(load(weight_decay=0.1), {}, run_url).jobs[0].config == load().jobs[0].config
 
 
 @pytest.mark.parametrize(("seq_len", "factor"), [(4096, 1), (32_768, 16)])  # 8 ** (8 / 6) is 16

@@ -70,6 +70,14 @@ def test_training_stage_that_drops_shuffle_len_logs_warning(tmp_path, inputs, ca
     assert "shuffle_len was 64 and is 0" in caplog.text
 
 
+def test_data_source_with_other_files_starts_at_its_first_sample(tmp_path, inputs, pieces):
+    other = {"tokens": inputs["tokens"][1:]}
+    first = train(tmp_path / "first", {"tokens": inputs["tokens"][:1]}, num_steps=2)
+    train(tmp_path / "second", first | other, start="state", num_steps=4)
+    train(tmp_path / "alone", other, num_steps=2)
+    assert pieces[4:8] == pieces[8:]
+
+
 def test_data_source_that_has_grown_keeps_its_read_position_and_logs_warning(
     tmp_path, inputs, pieces, caplog
 ):

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
+from tokenmill.alignment.auxiliary_losses import AuxiliaryLosses
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Example
 from tokenmill.alignment.first_step import shorten
@@ -109,6 +110,7 @@ class ExampleModel(ParallelModel):
         checks: the job's first-step checks. If set, they run before this model's first passes.
         num_learnt_tokens: the tokens in the backward passes of all ranks so far.
         step: the current training step, which determines the dropout masks.
+        trains_auxiliary_losses: whether SFT adds the auxiliary losses of a custom module to its loss.
     """
 
     def __init__(self, source: Checkpoint, world: World, options: ModelOptions, role: Role) -> None:
@@ -128,6 +130,7 @@ class ExampleModel(ParallelModel):
         self.checks: JobCheck | None = None
         self.num_learnt_tokens = 0
         self.step = 0
+        self.trains_auxiliary_losses = True
         self._mtp_loss: MTPLoss | None = None  # of the last backward passes
         # The length of a row must be a multiple of ``_unit``.
         self._packing, self._unit = packing_of(config, parallel)
@@ -181,7 +184,10 @@ class ExampleModel(ParallelModel):
                 values_by_term[name].append(value.detach().double())
             return terms["loss"]
 
-        self._passes(examples, add, learn=learn, is_fused=self._fuses(loss))
+        auxiliary = None
+        if learn and self.trains_auxiliary_losses and isinstance(loss, MeanLikelihood):
+            auxiliary = AuxiliaryLosses(loss.num_tokens, values_by_term)
+        self._passes(examples, add, learn=learn, is_fused=self._fuses(loss), auxiliary=auxiliary)
         totals: dict[str, float] = defaultdict(float)
         sums = {name: torch.stack(values).sum()[None] for name, values in values_by_term.items()}
         for name, [total] in self._gathered(sums):
@@ -292,6 +298,7 @@ class ExampleModel(ParallelModel):
         *,
         learn: bool,
         is_fused: bool = False,
+        auxiliary: AuxiliaryLosses | None = None,
     ) -> None:
         """Run the forward pass on this rank's microbatches and, with ``learn``, the backward pass."""
         if self.checks is not None:
@@ -304,7 +311,9 @@ class ExampleModel(ParallelModel):
         # Only these passes are timed to find slow ranks. Sampling and rewards vary in time by nature.
         local_tokens = sum(sizes[number] for numbers in members for number in numbers)
         with self.layout.everyone.own_time.working(local_tokens):
-            self._run_microbatches(examples, members, loss, learn=True, is_fused=is_fused)
+            self._run_microbatches(
+                examples, members, loss, learn=True, is_fused=is_fused, auxiliary=auxiliary
+            )
         finish_step(self.buckets)
 
     def _check_once(
@@ -370,6 +379,7 @@ class ExampleModel(ParallelModel):
         *,
         learn: bool,
         is_fused: bool,
+        auxiliary: AuxiliaryLosses | None = None,
     ) -> None:
         """Run the pipeline schedule over microbatches, each given by its example indices in ``members``."""
         batches = self._microbatches([[examples[number] for number in numbers] for numbers in members])
@@ -383,10 +393,12 @@ class ExampleModel(ParallelModel):
                 hidden = self._run_with_dropout(chunk, inputs, batch)
             else:
                 hidden = chunk(inputs, **self._arguments(batch))
-            chunk.take_own_losses()  # discard auxiliary losses, which are only for pretraining
+            own_losses = chunk.take_own_losses()
             if not chunk.chunk.has_head:
                 return hidden
             total = compute_loss(chunk, hidden, microbatch_index)
+            if auxiliary is not None and own_losses:
+                total = auxiliary.add(total, own_losses, batch)
             if not mtp_targets:
                 return total
             assert self._mtp_loss is not None

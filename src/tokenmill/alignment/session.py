@@ -35,6 +35,7 @@ from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.continued import describe_new_mtp
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.models.whole.rounded_buffers import check_stored_buffers
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
@@ -242,6 +243,8 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
     mesh = options.parallel.mesh(task.world_size)
     device = choose_task_device(options.device, task)
     dtype = choose_dtype(options.dtype, device)
+    if options.dtype == "auto" and dtype == torch.bfloat16:
+        _check_buffers(task)
     log_device(task.log, device, dtype, plain=options.plain)
     resolved: dict[str, Any] = {"dtype": dtype_name(dtype)}
     tokenizer = load_dated_tokenizer(task, is_lazy=True)
@@ -273,6 +276,14 @@ def open_session(options: ModelOptions, task: Task) -> Iterator[Session]:
         with guarding_memory(task, device, choice):
             checks = open_checks(options, task, world, budgeted)
             yield Session(options, task, world, tokenizer, fit, checks, has_cpu_plan=cpu_tokens > 0)
+
+
+def _check_buffers(task: Task) -> None:
+    """Refuse to begin in bfloat16 if that would round a buffer of a custom model."""
+    pieces = task.inputs("checkpoint")
+    if pieces and not (read_own_state(task) or open_resumed(task)):
+        remedy = "to accept the rounding: --set jobs.JOB.config.dtype=bfloat16"
+        check_stored_buffers(tensor_files.open_pieces(pieces).state, remedy)
 
 
 def load_dated_tokenizer(task: Task, *, is_lazy: bool = False) -> Tokenizer:

@@ -115,4 +115,5 @@ class Updater:
     def restore(self, counters: Mapping[str, Any]) -> None:
         """Resume from ``counters``, after the tensors of ``held`` are loaded."""
         self._guarded.restore(counters)
+        self.model.trains_auxiliary_losses = self._guarded.optimizer.has_current_defaults
         self._weights.resume_training()

@@ -28,7 +28,7 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.served_model import watch_served_model
-from tokenmill.inference.engine import Engine, load_engine, resolve_engine, threads
+from tokenmill.inference.engine import Engine, check_buffers, load_engine, resolve_engine, threads
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
@@ -268,7 +268,9 @@ def open_backend(
         if world is None:
             loaded_engine = load_engine(checkpoint_files, engine)
         else:
-            loaded_engine = Engine.from_checkpoint(open_pieces(checkpoint_files), engine, world)
+            checkpoint = open_pieces(checkpoint_files)
+            check_buffers(checkpoint.state, engine)
+            loaded_engine = Engine.from_checkpoint(checkpoint, engine, world)
         loaded_engine.check_tokenizer(tokenizer)
         loaded_engine.first_step.task = task
         loaded_engine.check_first_step(loaded_engine.model.layout.everyone)

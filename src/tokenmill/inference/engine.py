@@ -572,4 +572,14 @@ def load_engine(pieces: tuple[Piece, ...], config: EngineConfig) -> Engine:
     The engine is cached, so the next shard that this process takes can reuse it.
     """
     load_engine.cache_clear()  # free the previous model first, because a GPU may not hold both
-    return Engine.from_checkpoint(open_pieces(pieces), config)
+    checkpoint = open_pieces(pieces)
+    check_buffers(checkpoint.state, config)
+    return Engine.from_checkpoint(checkpoint, config)
+
+
+def check_buffers(state: State, config: EngineConfig) -> None:
+    """Refuse a custom model whose buffers a GPU would round, unlike in the model's training."""
+    if config.dtype == "bfloat16" and config.device != "cpu":
+        from tokenmill.models.whole.rounded_buffers import check_stored_buffers  # deferred: for a quick start
+
+        check_stored_buffers(state, "or pass --dtype float32")

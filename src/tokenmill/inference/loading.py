@@ -23,7 +23,7 @@ from tokenmill.checkpoint.tensor_files import Checkpoint, State, open_folder
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import DTYPES, Engine, resolve_engine
+from tokenmill.inference.engine import DTYPES, Engine, check_buffers, resolve_engine
 from tokenmill.inference.generation.cpu_coverage import find_refused_option
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.quick_start import ModelEntries, StartOptions
@@ -246,6 +246,7 @@ def checkpoint_engine(
     world = world or lone_world(config)
     check_memory(model_config, config, where=where, num_ranks=world.mesh.world_size, is_job=is_job)
     check_layer_code(checkpoint.state, where)
+    check_buffers(checkpoint.state, config)
     tensors = checkpoint_tensors(checkpoint)
     load = functools.partial(load_part, model_config, tensors, world, DTYPES[config.dtype], config.weights)
     model = (

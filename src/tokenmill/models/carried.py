@@ -46,6 +46,8 @@ class Carried:
     """The start of the decoder's tensor names in the published files of a model with encoders."""
     has_new_tokens: bool = False
     """Whether tokens were added, which the copies of the embedding in published MTP blocks lack."""
+    has_other_tensors: bool = False
+    """Whether published tensors are carried that the model's class in transformers does not load."""
 
     @classmethod
     def from_state(cls, state: State) -> "Carried":
@@ -59,12 +61,15 @@ class Carried:
         extra = {key: value for key, value in state.extra.items() if key != CARRIED_KEY}
         if self.parts:
             extra[CARRIED_KEY] = asdict(self) | {"encoders": list(self.encoders)}
+            if not self.has_other_tensors:  # the record then equals that of earlier releases
+                del extra[CARRIED_KEY]["has_other_tensors"]
         return replace(state, extra=extra)
 
     @property
     def parts(self) -> tuple[str, ...]:
         """The names of all carried parts, for messages."""
-        return (*self.encoders, MTP_PART) if self.num_mtp_layers else self.encoders
+        parts = (*self.encoders, MTP_PART) if self.num_mtp_layers else self.encoders
+        return (*parts, "the tensors that transformers does not load") if self.has_other_tensors else parts
 
 
 def count_mtp_layers(state: State) -> int:

@@ -79,7 +79,7 @@ def _written_defaults(config: Any, written: Mapping[str, Any], prefix: str) -> I
 
 
 def continued_model(
-    start: TransformerConfig, context_len: int, options: Mapping[str, Any]
+    start: TransformerConfig, context_len: int, options: Mapping[str, Any], *, adds_balancing: bool = True
 ) -> TransformerConfig:
     """Return a checkpoint's model, changed by every model option that a training config sets.
 
@@ -87,13 +87,16 @@ def continued_model(
         start: the checkpoint's model.
         context_len: the checkpoint's context length, or 0 if it is unknown.
         options: the training config.
+        adds_balancing: whether a published mixture of experts gets its load balancing. A training that has
+            begun keeps the balancing of its checkpoints.
 
     Raises:
         ConfigError: an option is unknown, or conflicts with the rest of the model.
     """
     requested_values = find_model_options(options, start.vocab_size)
     model = changed_model(start, options, asked=requested_values, context_len=context_len)
-    if model.experts is None or options.get("start") == "state":  # a state continues with its own model
+    # A training state continues with its own model.
+    if model.experts is None or not adds_balancing or options.get("start") == "state":
         return model
     # A published model is balanced as in its own training, unless the user has decided otherwise.
     changes = options.get("model_changes") or {}

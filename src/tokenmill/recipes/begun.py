@@ -18,13 +18,13 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inputs.finder import input_home
 from tokenmill.inputs.model_names import describe_commit
 from tokenmill.recipes.robots import FOUND_INPUT, is_without_robots
-from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
@@ -161,8 +161,55 @@ def keep_trainings(recipe: Recipe, recorded: Mapping[str, tuple[str, ...]], run_
         run_url: the run folder.
     """
     for job in recipe.in_order():
-        recipe = keep_training(recipe, job, recorded, run_url)
+        recipe = _keep_constant_decay(recipe, job.name, run_url)
+        recipe = keep_training(recipe, _find_job(recipe, job.name), recorded, run_url)
     return recipe
+
+
+def _find_job(recipe: Recipe, name: str) -> Job:
+    return next(job for job in recipe.jobs if job.name == name)
+
+
+def _keep_constant_decay(recipe: Recipe, name: str, run_url: str) -> Recipe:
+    """Remove a ``last_weight_decay`` that equals ``weight_decay``, if the job has begun without it.
+
+    ``OptimizerConfig.pin_defaults`` sets it for a written ``weight_decay``, which earlier releases did not.
+    """
+    job = _find_job(recipe, name)
+    config = _without_constant_decay(job.config)
+    if config == job.config or is_job(lay_out(recipe, run_url)[name].folder.url):
+        return recipe
+    earlier_job = replace(job, config=config, former_config=_without_constant_decay(job.former_config))
+    earlier = replace(recipe, jobs=tuple(earlier_job if other is job else other for other in recipe.jobs))
+    return earlier if _has_applied_decay(lay_out(earlier, run_url)[name]) else recipe
+
+
+def _without_constant_decay(value: Any) -> Any:
+    """Return a config in which each ``last_weight_decay`` that equals its ``weight_decay`` is null."""
+    if not isinstance(value, Mapping):
+        return value
+    config = {key: _without_constant_decay(inner) for key, inner in value.items()}
+    if "last_weight_decay" in config and config["last_weight_decay"] == config.get("weight_decay"):
+        config["last_weight_decay"] = None
+    return config
+
+
+def _has_applied_decay(node: Node) -> bool:
+    """Return whether a job's newest readable checkpoint is from a release that never withheld the decay."""
+    from tokenmill.training.optimization.optimizer_config import DEFAULTS_KEY  # deferred: few runs get here
+
+    state = _read_last_state(node)
+    # Fine-tuning nests the counters of each model's optimizer, so the key is searched at any depth.
+    return state is not None and DEFAULTS_KEY.encode() not in storage.dump_json(state.extra)
+
+
+def _read_last_state(node: Node) -> State | None:
+    """Return the metadata of a job's newest readable checkpoint, or None if it has none."""
+    root = node.folder.at("progress")
+    for step in reversed(list_steps(root)):
+        with contextlib.suppress(FormatError):  # training also falls back to an earlier checkpoint
+            return state_of(read_index(storage.join(step_folder(root, step), INDEX_NAME)))
+    return None
 
 
 def keep_training(recipe: Recipe, job: Job, recorded: Mapping[str, tuple[str, ...]], run_url: str) -> Recipe:
@@ -253,13 +300,11 @@ def _has_pinned_model(node: Node, options: Mapping[str, Any]) -> bool:
 
     if not any(map(is_model_pin, options[_PINS_KEY])):
         return True
-    root = node.folder.at("progress")
-    for step in reversed(list_steps(root)):
-        with contextlib.suppress(FormatError):  # training also falls back to an earlier checkpoint
-            index = read_index(storage.join(step_folder(root, step), INDEX_NAME))
-            saved_model = TransformerConfig(**state_of(index).model)
-            return continued_model(saved_model, 0, options) == saved_model
-    return False  # nothing is saved, so nothing is repeated
+    state = _read_last_state(node)
+    if state is None:
+        return False  # nothing is saved, so nothing is repeated
+    saved_model = TransformerConfig(**state.model)
+    return continued_model(saved_model, 0, options, adds_balancing=False) == saved_model
 
 
 def _changes_nothing(node: Node, options: Mapping[str, Any]) -> bool:

@@ -644,8 +644,9 @@ class _ChunkForward:
             loss = self._objective(self._chunk, hidden, batch, z_loss=self._z_loss)
         self.total += loss.detach()
         # The auxiliary losses of a whole model are trained on, but are reported apart from `total`.
-        for name, auxiliary_loss in self._chunk.take_own_losses().items():
+        for name, position_losses in self._chunk.take_own_losses().items():
             if torch.is_grad_enabled():
+                auxiliary_loss = position_losses.sum()
                 totals = self._model.own_losses
                 totals[name] = totals.get(name, 0) + auxiliary_loss.detach().double()
                 loss = loss + auxiliary_loss

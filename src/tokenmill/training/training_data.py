@@ -5,8 +5,10 @@ The training loop and trial runs create a ``TrainingData`` before the model, bec
 source of the mixture, so that a resumed or branched run continues with unread text.
 """
 
+import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
@@ -23,16 +25,20 @@ from tokenmill.tokens.ranges import NUM_READERS
 from tokenmill.tokens.shards import TokenShard, TokenSource, check_tokenizer, open_shards, read_footers
 from tokenmill.training.bigram_init import Bigrams, load_bigrams
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
-from tokenmill.training.checkpointing.start_model import find_start_model
+from tokenmill.training.checkpointing.previous_run import find_previous_run
+from tokenmill.training.checkpointing.resumed import open_resumed
+from tokenmill.training.checkpointing.start_model import StartModel, find_start_model
 from tokenmill.training.learner import Learner
 from tokenmill.training.loader import Loader, Stream
 from tokenmill.training.parallel_config import check
 from tokenmill.training.samples.positions import (
+    SOURCE_DIGESTS,
     SOURCE_OFFSETS,
     SOURCE_TOKENS,
     build_mixture,
     describe_new_order,
     describe_unused_blocks,
+    digest_source,
     find_offsets,
     find_order,
     find_shuffle_len,
@@ -128,6 +134,7 @@ class TrainingData:
             order=find_order(vars(config)),
         )
         self._earlier_tokens: Mapping[str, int] = {}  # the size of each source according to the checkpoint
+        self._earlier_digests: Mapping[str, list[str]] = {}
         if warning := describe_unused_blocks(vars(config), f"jobs.{task.job.name}.config"):
             task.log.warning("%s", warning)
         self.heldout = self._build_heldout_stream(self._heldout)
@@ -146,6 +153,25 @@ class TrainingData:
         config.check_bigram_init(self.model)
         config.check_mtp(self.model)
         self._tokenizer_sha256 = shards[0].tokenizer_sha256
+        if start_model and start_model.unbalanced and self._has_begun_with(start_model.unbalanced, task):
+            self.model = start_model.unbalanced.model
+            self.model_changes = start_model.unbalanced.changes
+
+    def _has_begun_with(self, start_model: StartModel, task: Task) -> bool:
+        """Return whether the job continues a training, from another folder, that has this model."""
+        identity = replace(self.identity(self._config), model=plain(start_model.model))
+        if resumed := open_resumed(task):
+            return not identity.differences(resumed.state, with_config=False)
+        previous = find_previous_run(task, identity)
+        return previous is not None and not previous.obstacle
+
+    @functools.cached_property
+    def _digests(self) -> dict[str, list[str]]:
+        return {name: digest_source(shards) for name, shards in self._sources.items()}
+
+    def identify_sources(self) -> dict[str, list[str]]:
+        """Return the counter ``SOURCE_DIGESTS``, by which a later stage notices other files."""
+        return {**self._earlier_digests, **self._digests}
 
     @property
     def source_tokens(self) -> dict[str, int]:
@@ -223,19 +249,27 @@ class TrainingData:
         self._follow_packing(state)
         self.loader.set_offsets(state.extra["counters"].get(SOURCE_OFFSETS, {}))
         self._earlier_tokens = state.extra["counters"].get(SOURCE_TOKENS, {})
+        self._earlier_digests = state.extra["counters"].get(SOURCE_DIGESTS, {})
 
     def branch(self, state: State, first_sample: int) -> None:
         """Continue each source where another run's checkpoint left off, using this run's mixture shares."""
         options = vars(self._config)
         self._follow_packing(state)
         self._earlier_tokens = state.extra["counters"].get(SOURCE_TOKENS, {})
+        self._earlier_digests = state.extra["counters"].get(SOURCE_DIGESTS, {})
+        replaced = [
+            name
+            for name, digests in self._digests.items()
+            if set(digests).isdisjoint(self._earlier_digests.get(name, digests))
+        ]
         for name, size in self.source_tokens.items():
-            # A source whose size has changed keeps its position, since a slightly different size gives nearly
-            # the same order.
-            if self._earlier_tokens.get(name, size) != size:
+            if name in replaced:
+                self._log.info("the source %s has other files now, so it starts at its first sample", name)
+            elif self._earlier_tokens.get(name, size) != size:
+                # The source keeps its position, since a slightly different size gives nearly the same order.
                 message = "the source %s had %d tokens and now has %d, so text may be repeated or skipped"
                 self._log.warning(message, name, self._earlier_tokens[name], size)
-        self.loader.set_offsets(find_offsets(state, options, first_sample))
+        self.loader.set_offsets(find_offsets(state, options, first_sample, replaced))
         positions = build_mixture(options, self.counters()).counts(first_sample)
         listed = ", ".join(f"{name} {positions[name]}" for name in self._sources)
         self._log.info("sequences already read from each source before this stage: %s", listed)

@@ -59,7 +59,7 @@ from tokenmill.training.monitoring.heldout import (
     without_first_losses,
 )
 from tokenmill.training.optimization.update import CURRENT_RULES, with_current_rules
-from tokenmill.training.samples.positions import ORDER_OPTIONS
+from tokenmill.training.samples.positions import ORDER_OPTIONS, SOURCE_DIGESTS
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
@@ -121,6 +121,7 @@ class TrainingState:
         counters = self._learner.counters() | self._data.counters() | self.comparison.counters()
         counters |= self.bigram_start.counters() | self._callbacks.counters()
         counters[DATA_COUNTER] = self._data.describe_sources()
+        counters[SOURCE_DIGESTS] = self._data.identify_sources()
         if self._ancestors:
             counters[ANCESTORS] = list(self._ancestors)
         return counters | {"begun_after": self.batches.begun_after}

@@ -246,6 +246,18 @@ def test_export_command_keeps_the_vision_encoder_with_the_transformers_implement
         load_model(f"{folder}#split=train", EngineConfig())
 
 
+def test_export_command_keeps_tensors_that_transformers_does_not_load(publish, tmp_path):
+    folder = Path(shutil.copytree(publish("phi")[0], tmp_path / "published"))
+    shutil.copy(jobs.write_model(tmp_path)["tokenizer"][0].url, folder / "tokenizer.json")
+    others = {"value_head.weight": torch.randn(1, 8), "value_head.mask": torch.ones(2, dtype=torch.bool)}
+    safetensors.torch.save_file(read_all(folder) | others, folder / "model.safetensors")
+    imported = jobs.run_job(IMPORT, {}, tmp_path, model=jobs.files(folder))["checkpoint"]
+    arguments = ["export", imported[0].url.rpartition("/")[0], str(tmp_path / "out")]
+    done = CliRunner().invoke(cli.app, [*arguments, "--tokenizer", str(folder)])
+    assert done.exit_code == 0, done.output
+    torch.testing.assert_close(read_all(tmp_path / "out"), read_all(folder), rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("name", ["roberta", "openai-gpt"])
 def test_kv_cache_is_disabled_for_models_whose_cache_is_absent_or_miscounts_padding(name, publish):
     assert HfModel(str(publish(name)[0])).config.transformers.cache == ""

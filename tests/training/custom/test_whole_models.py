@@ -13,10 +13,14 @@ from tools.lib.program import ROOT
 from tools.lib.ranks import pool, succeeded
 from tools.lib.runs import write_yaml
 from torch.nn import functional
-from training_programs import MODEL
+from training_programs import MODEL, one_world
 from training_runs import metrics
 
 import tokenmill
+from tokenmill.alignment.configs import ModelOptions
+from tokenmill.alignment.examples import Answer, Example
+from tokenmill.alignment.model import ExampleModel, MeanLikelihood
+from tokenmill.alignment.weights import Role
 from tokenmill.checkpoint import tensor_files
 from tokenmill.config import allowed_code
 from tokenmill.config.values import plain
@@ -31,10 +35,11 @@ from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameters import _generator, initialise
 from tokenmill.models.transformer import Transformer
-from tokenmill.models.whole.rounded_buffers import check_rounded_buffers
+from tokenmill.models.whole.rounded_buffers import check_rounded_buffers, check_stored_buffers
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.models.whole.trial import try_whole_model
 from tokenmill.tokens.shards import open_shards
+from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.new_tokens import check_whole_tables
 from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import ParallelConfig, check
@@ -242,8 +247,33 @@ def test_custom_model_with_unregistered_tensor_gets_register_buffer_warning(faul
 
 def test_custom_model_buffer_that_bfloat16_would_round_is_refused():
     with pytest.raises(ConfigError, match=r"Rotating\.inv_freq"):
-        check_rounded_buffers(sizes_of("tricky_models.Rotating"), "jobs.train.config")
-    check_rounded_buffers(sizes_of("tricky_models.ExactlyRotating"), "jobs.train.config")
+        check_rounded_buffers(sizes_of("tricky_models.Rotating"), "")
+    check_rounded_buffers(sizes_of("tricky_models.ExactlyRotating"), "")
+
+
+def test_stored_model_may_have_rounded_buffers_only_if_it_was_trained_with_them():
+    state = tensor_files.State(
+        step=1, consumed_tokens=1, model=plain(sizes_of("tricky_models.Rotating")), extra={}
+    )
+    check_stored_buffers(replace(state, extra={"config": {"dtype": "bfloat16"}}), "")
+    with pytest.raises(ConfigError, match="would round"):
+        check_stored_buffers(replace(state, extra={"config": {"dtype": "float32"}}), "")
+
+
+def test_sft_trains_auxiliary_losses_on_the_scored_tokens_of_each_example(tmp_path):
+    sizes = sizes_of(KINDS["multi-token"])
+    _, ours = build_plain(sizes)
+    state = tensor_files.State(step=0, consumed_tokens=0, model=plain(sizes), extra={})
+    weights = {f"model.{name}": value for name, value in ours.state_dict().items()}
+    source = write_checkpoint(str(tmp_path), weights.items(), state, 10**9)
+    model = ExampleModel(source, one_world(), ModelOptions(dtype="float64"), Role(learns=True))
+    examples = [Example([1, 2, 3], [Answer([4, 5, 6, 7, 8])]), Example([9, 8], [Answer([7, 6, 5, 4, 3, 2])])]
+    packed = model.run(examples, MeanLikelihood(11), learn=True)["loss/second_token"]
+    assert model.buckets[0].gradients["other.second_head.weight"].any()
+    apart = [
+        model.run([example], MeanLikelihood(11), learn=True)["loss/second_token"] for example in examples
+    ]
+    assert packed == pytest.approx(sum(apart))
 
 
 def test_recomputation_of_large_custom_model_is_checked_at_small_width_or_warned_about():

@@ -11,6 +11,7 @@ from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.training.learner import build_learner
 from tokenmill.training.optimization.mup import mup_rules
 from tokenmill.training.optimization.optimizer_config import (
+    DEFAULTS_KEY,
     VECTORS_DO_NOT_DECAY,
     OptimizerConfig,
     ParameterRule,
@@ -146,3 +147,9 @@ def test_sgd_gets_an_l2_penalty_only_if_weight_decay_is_set(inputs):
     without_decay = train(weight_decay=0.0)
     assert torch.equal(train(), without_decay)
     assert not torch.equal(train(last_weight_decay=typed.last_weight_decay), without_decay)
+
+    # A run of an earlier release, whose checkpoints lack a counter, keeps its penalty.
+    begun = built(inputs, kind="torch.optim.SGD")
+    begun.restore({key: value for key, value in begun.counters().items() if key != DEFAULTS_KEY})
+    assert not torch.equal(stepped(begun)["head.weight"], without_decay)
+    assert DEFAULTS_KEY not in begun.counters()

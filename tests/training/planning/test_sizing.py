@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 from training_programs import task_for, write_tokens
 
+from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.planning import size_choice, sizing
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.sizing import sized
@@ -104,6 +106,18 @@ def test_sizing_factors_scale_batch_size_and_learning_rate_at_constant_budget(tm
 
 @pytest.mark.not_quick
 @pytest.mark.usefixtures("speed")
+def test_run_that_began_with_a_chosen_l2_penalty_keeps_it(tmp_path: Path) -> None:
+    optimizer = {"weight_decay": 0.3, "last_weight_decay": 0.2}
+    (tmp_path / "size.json").write_text(json.dumps({"config": {"optimizer": optimizer}, "rules": {}}))
+    task = task_for(str(tmp_path), {"size": [str(tmp_path / "size.json")]})
+    config = TrainerConfig(optimizer=OptimizerConfig(kind="torch.optim.SGD"))
+    assert sized(config, task).optimizer.withholds_decay
+    extra = {"config": {"optimizer": optimizer}, "counters": {}}
+    state = tensor_files.State(step=1, consumed_tokens=1, model={}, extra=extra)
+    tensor_files.write_index(tensor_files.step_folder(task.progress_url, 1), state, [])
+    assert sized(config, task).optimizer == replace(config.optimizer, **optimizer)
+
+
 def test_sizing_keeps_an_explicit_model_preset(tmp_path: Path) -> None:
     found = chosen(tmp_path / "a", shards(tmp_path, 1, num_documents=3000), preset="test")
     assert found["config"]["model"]["hidden_size"] == 32

@@ -57,7 +57,7 @@ from tokenmill.models.parameters import check_finite, exact_names
 from tokenmill.models.stored import needs_transformers, read_any_config, read_hf_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.whole.published_files import ExportedTensors, code_files, read_tensors
+from tokenmill.models.whole.published_files import ExportedTensors, code_files, list_unloaded, read_tensors
 from tokenmill.models.whole.tensors import list_paths
 
 __all__ = [
@@ -140,6 +140,9 @@ class HfModel:
         depths = self._mtp_depths
         names = [name for name in self.files.names if name in depths]
         carried = Carried(num_mtp_layers=len(set(depths.values())), config=self._content)
+        other_names = self._list_unloaded() if self.config.transformers is not None else []
+        if other_names:
+            return replace(carried, has_other_tensors=True), [*names, *other_names]
         if not self.is_multimodal:
             return carried, names
         encoder_names = [name for name in self.files.names if find_encoder(name)]
@@ -150,6 +153,15 @@ class HfModel:
         encoders = _list_encoders(encoder_names)
         carried = replace(carried, encoders=encoders, decoder_prefix=embedding.removesuffix(_EMBEDDING))
         return carried, [*encoder_names, *names]
+
+    def _list_unloaded(self) -> list[str]:
+        """Return the stored names of the tensors that transformers does not load, with their scales."""
+        unloaded = set(list_unloaded(self.config, self._weights, self.folder_url))
+        modules = {name.rpartition(".")[0] for name in unloaded}
+        # Dequantization hides the stored parts of a quantized matrix, which share its module.
+        hidden = set(self.files.names) - set(self._weights.names) - self._mtp_depths.keys()
+        unloaded |= {name for name in hidden if name.rpartition(".")[0] in modules}
+        return [name for name in self.files.names if name in unloaded]
 
     def _without_mtp(self, loaded_names: Iterable[str] = ()) -> WeightSource:
         """Find the MTP blocks, and return the other tensors of the weight files.

@@ -394,10 +394,10 @@ class WholeModel(Transformer):
         return invocation.results.pop()
 
     def take_own_losses(self) -> dict[str, Tensor]:
-        """Return and clear the auxiliary losses of the last forward pass, each summed over all positions."""
+        """Return and clear the auxiliary losses of the last forward pass, each [B, S or fewer]."""
         losses, self._own_losses = self._own_losses, {}
         sum_dtype = torch.promote_types(self.embed.weight.dtype, torch.float32)
-        return {name: losses[name].sum(dtype=sum_dtype) for name in sorted(losses)}
+        return {name: losses[name].to(sum_dtype) for name in sorted(losses)}
 
     def head_operands(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
         """Return hidden states and a weight whose matmul gives the logits.

@@ -54,8 +54,8 @@ def read_tensors(
     name_by_path = {path: name for name, paths in list_paths(config).items() for path in paths}
     conversions, unused_names = _plan_conversions(model, weights, where)
     if unused_names:
-        _log.warning(
-            "%s: transformers does not use %d tensors, such as %s; they are not loaded",
+        _log.info(
+            "%s: transformers does not use %d tensors, such as %s",
             where,
             len(unused_names),
             ", ".join(unused_names[:3]),
@@ -83,6 +83,13 @@ def read_tensors(
     if missing := [paths[0] for name, paths in list_paths(config).items() if name not in read_from]:
         more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
         raise FormatError("the model's files lack tensors", where=where, got=", ".join(missing[:3]) + more)
+
+
+def list_unloaded(config: TransformerConfig, weights: WeightSource, where: str) -> list[str]:
+    """Return the names of a folder's tensors that the model's class does not load."""
+    assert config.whole is not None
+    _, unused_names = _plan_conversions(root_of(config.whole.build_whole(config)), weights, where)
+    return unused_names
 
 
 def _plan_conversions(

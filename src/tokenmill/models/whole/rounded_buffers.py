@@ -3,6 +3,7 @@
 import torch
 from torch import nn
 
+from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.custom import build_on_cpu
 from tokenmill.models.layers.measure import build_on_meta, list_blocks
@@ -15,22 +16,28 @@ from tokenmill.parallel.layout import Layout
 __all__: list[str] = []
 
 
-def check_rounded_buffers(config: TransformerConfig, prefix: str) -> None:
+def check_stored_buffers(state: State, remedy: str) -> None:
+    """Run ``check_rounded_buffers`` on a checkpoint, unless it was trained with the rounded buffers."""
+    if state.extra.get("config", {}).get("dtype") != "bfloat16":
+        check_rounded_buffers(TransformerConfig(**state.model), remedy)
+
+
+def check_rounded_buffers(config: TransformerConfig, remedy: str) -> None:
     """Raise ConfigError if bfloat16 changes a buffer of a model's custom module or custom layers.
 
-    ``prefix`` is the dotted key of the training config, for the suggested fix.
+    ``remedy`` says how to choose a dtype, for the suggested fix.
     """
     if isinstance(config.whole, OwnModule):
         with on_cpu():
-            _check_module(config.whole.build_whole(config), prefix)
+            _check_module(config.whole.build_whole(config), remedy)
         return
     for kind in config.custom_layers:
         block = list_blocks(kind, config)[0]
         if next(build_on_meta(kind, config, block).buffers(), None) is not None:
-            _check_module(build_on_cpu(kind, config, block, Layout.alone(), seed=block), prefix)
+            _check_module(build_on_cpu(kind, config, block, Layout.alone(), seed=block), remedy)
 
 
-def _check_module(module: nn.Module, prefix: str) -> None:
+def _check_module(module: nn.Module, remedy: str) -> None:
     for place in list_places(module):
         value = place.value
         if isinstance(value, nn.Parameter) or place.is_exact or not value.is_floating_point():
@@ -41,5 +48,5 @@ def _check_module(module: nn.Module, prefix: str) -> None:
                 "bfloat16, the default on GPUs, would round a buffer",
                 where=f"{owner}.{place.attribute}",
                 fix=f"to keep it in float32, add {place.attribute!r} to the tuple `exact` of the class "
-                f"{owner}; to accept the rounding: --set {prefix}.dtype=bfloat16",
+                f"{owner}; {remedy}",
             )

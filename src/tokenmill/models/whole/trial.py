@@ -411,7 +411,7 @@ def _recomputes_alike(config: TransformerConfig, trial: ModelTrial) -> bool:
     for through in (None, functools.partial(checkpoint, use_reentrant=False)):
         with torch.enable_grad():
             hidden = model(trial.draw_ids(2)[:, :_MIN_TRIAL_LEN], through=through)
-            loss = sum(model.take_own_losses().values(), hidden.sin().sum())
+            loss = sum(map(torch.sum, model.take_own_losses().values()), hidden.sin().sum())
         try:
             found: Any = torch.autograd.grad(loss, list(model.parameters()), allow_unused=True)
         except RuntimeError as error:

@@ -5,7 +5,7 @@ module before the model is built.
 """
 
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tokenmill.checkpoint import tensor_files
 from tokenmill.checkpoint.index import NEW_TOKENS_KEY
@@ -42,6 +42,8 @@ class StartModel:
     """A sentence on the model options that differ from the checkpoint's. Empty if none does."""
     has_new_tokens: bool = False
     """Whether the checkpoint has added tokens that have never been trained on."""
+    unbalanced: "StartModel | None" = None
+    """The same without the load balancing that a published model gets by default, if it gets any."""
 
 
 def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
@@ -59,6 +61,7 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
     own_state = read_own_state(task)
     changes = ""
     has_new_tokens = False
+    unbalanced = None
     if own_state is not None:
         # The job resumes, so it takes the model from its own checkpoint.
         state = own_state
@@ -76,6 +79,7 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
             raise refuse_state_of_weights(opened.url, prefix)
         input_model = TransformerConfig(**state.model)
         model = continued_model(input_model, state.context_len, plain(config))
+        unbalanced = continued_model(input_model, state.context_len, plain(config), adds_balancing=False)
         if config.start == "weights":  # a branch must have the very same model, which the checkpointer checks
             check_tensors(input_model, model, drop_layers=config.drop_layers, where=opened.url, prefix=prefix)
         if new_layers := describe_new_mtp(count_mtp_layers(state), model.num_mtp_layers):
@@ -83,13 +87,17 @@ def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
         changes = describe_changes(input_model, model)
         has_new_tokens = NEW_TOKENS_KEY in state.extra
     sha256 = state.extra.get("tokenizer_sha256", "")
-    return StartModel(
+    start_model = StartModel(
         model=model,
         context_len=state.context_len,
         tokenizer_sha256=sha256,
         changes=changes,
         has_new_tokens=has_new_tokens,
     )
+    if unbalanced is None or unbalanced == model:
+        return start_model
+    other_changes = describe_changes(TransformerConfig(**state.model), unbalanced)
+    return replace(start_model, unbalanced=replace(start_model, model=unbalanced, changes=other_changes))
 
 
 def check_places(opened: Checkpoint) -> None:

@@ -71,6 +71,7 @@ class AdamW:
         num_updates: number of updates so far.
         peak_learning_rate: the schedule's peak, for the constructor of a ``torch.optim`` class.
         has_modes: whether ``eval`` changes the weights, as it does for a schedule-free optimizer.
+        has_current_defaults: false for a run that an earlier release began; see ``DEFAULTS_KEY``.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class AdamW:
         self.num_updates = 0
         self.peak_learning_rate = DEFAULT_PEAK_RATE
         self.has_modes = False
+        self.has_current_defaults = True
         self._values: dict[str, Tensor] = {}
         self._masters: dict[str, Tensor] = {}
         self._moments: dict[str, dict[str, Tensor]] = {}

@@ -21,6 +21,12 @@ from tokenmill.training.schedules.lr import interpolate
 
 __all__ = ["OptimizerConfig", "ParameterRule"]
 
+DEFAULTS_KEY = "has_current_defaults"
+"""Key of a checkpoint's counter which says that its run began with the current defaults.
+
+They are: no default weight decay as an L2 penalty, frozen routers in a model that transformers runs, and
+auxiliary losses in SFT. A run whose checkpoints lack the counter continues without these defaults.
+"""
 _BUILT_IN = ("adamw", "adamw_8bit", "muon")
 """The keys of ``table.OPTIMIZERS``."""
 

@@ -30,7 +30,7 @@ _HEAD_NAMES = ("head.weight", "lm_head.weight")
 _SCORE = "score.weight"
 _TOKEN_TABLES = ("embed.weight", "embed.per_layer.embed.weight", "head.weight")
 """The parameters that have a row for each token."""
-_FROZEN_ROUTERS = ParameterRule(names=r"[.](gate|router)[.]", frozen=True, names_of="tokenmill")
+FROZEN_ROUTERS = ParameterRule(names=r"[.](gate|router)[.]", frozen=True, names_of="tokenmill")
 
 
 class RuleMatcher:
@@ -223,12 +223,10 @@ def with_frozen_routers(config: OptimizerConfig, model: TransformerConfig) -> Op
     if not has_unbalanced_routers(model):
         return config
     matcher = RuleMatcher(config.rules, model, takes_published=True)
-    routers = {
-        name: dims for name, dims in _parameter_dims(model).items() if _FROZEN_ROUTERS.fits(name, dims)
-    }
+    routers = {name: dims for name, dims in _parameter_dims(model).items() if FROZEN_ROUTERS.fits(name, dims)}
     if not routers or any(matcher.rule_for(name, dims).names for name, dims in routers.items()):
         return config
-    return replace(config, rules=(_FROZEN_ROUTERS, *config.rules))
+    return replace(config, rules=(FROZEN_ROUTERS, *config.rules))
 
 
 def _published_names(model: TransformerConfig) -> dict[str, list[str]]:

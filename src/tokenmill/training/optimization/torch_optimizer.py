@@ -106,7 +106,7 @@ class TorchOptimizer(AdamW):
         """Update this rank's rows of all parameters. The arguments are those of ``AdamW.step``."""
         super().step(gradients, learning_rate=learning_rate, scale=scale, weight_decay=weight_decay)
         decay = self._config.weight_decay if weight_decay is None else weight_decay
-        if self._config.withholds_decay:
+        if self.has_current_defaults and self._config.withholds_decay:
             decay = 0.0
 
         def update(key: str, stored_name: str, values: Tensor, gradient: Tensor) -> None:

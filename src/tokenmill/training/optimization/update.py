@@ -20,11 +20,12 @@ from tokenmill.training.optimization.clipping import all_names, clip_scale, grad
 from tokenmill.training.optimization.guard import Guard, GuardConfig, Verdict
 from tokenmill.training.optimization.optimizer import DEFAULT_PEAK_RATE, AdamW, rule_for
 from tokenmill.training.optimization.optimizer_config import (
+    DEFAULTS_KEY,
     VECTORS_DO_NOT_DECAY,
     OptimizerConfig,
     ParameterRule,
 )
-from tokenmill.training.optimization.rules import RuleMatcher
+from tokenmill.training.optimization.rules import FROZEN_ROUTERS, RuleMatcher
 from tokenmill.training.optimization.table import entry_of
 
 __all__ = ["CURRENT_RULES", "GuardedOptimizer", "build_optimizer"]
@@ -102,6 +103,8 @@ class GuardedOptimizer:
         self._model = None if config.rules == VECTORS_DO_NOT_DECAY else model
         self._mup = mup
         self._has_current_rules = True
+        # ``DEFAULTS_KEY`` matters only to an optimizer class and to a whole model.
+        self._records_defaults = "." in config.kind or (model is not None and model.is_whole)
         self._has_assigned_rules = False
         self._frozen: set[str] = set()
         # Custom rules are assigned at the first step, since their meaning depends on the restored checkpoint.
@@ -185,6 +188,8 @@ class GuardedOptimizer:
         Returns:
             The warnings for a report, and a sentence on the frozen parameters, empty if there are none.
         """
+        if not self.optimizer.has_current_defaults:
+            self._rules = tuple(rule for rule in self._rules if rule is not FROZEN_ROUTERS)
         matcher = RuleMatcher(self._rules, model, takes_published=self._has_current_rules)
         mup_rules = self._mup if self._has_current_rules else ()
 
@@ -231,6 +236,8 @@ class GuardedOptimizer:
     def counters(self) -> dict[str, Any]:
         """Return the optimizer's and the guard's non-tensor state, for a checkpoint."""
         counters = {"num_updates": self.optimizer.num_updates, "guard": self.guard.counters()}
+        if self._records_defaults and self.optimizer.has_current_defaults:
+            counters[DEFAULTS_KEY] = True
         if self._model is not None and self._has_current_rules:
             return counters | CURRENT_RULES
         return counters
@@ -240,6 +247,7 @@ class GuardedOptimizer:
         self.optimizer.num_updates = int(counters["num_updates"])
         self.guard.restore(counters["guard"])
         self._has_current_rules = bool(counters.get(_RULES_KEY))
+        self.optimizer.has_current_defaults = DEFAULTS_KEY in counters or not self._records_defaults
 
 
 def _describe_frozen(rules: Mapping[str, ParameterRule], shapes: Mapping[str, Sequence[int]]) -> str:

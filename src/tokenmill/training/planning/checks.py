@@ -162,7 +162,7 @@ def check_training(
         if not has_checkpoint:  # otherwise the checkpoint may have MTP layers
             depth = (config.model_changes or {}).get("num_mtp_layers") or model.num_mtp_layers
             check_mtp_weight(config.mtp_weight, depth if config.mtp_depth is None else config.mtp_depth)
-        return Findings(warnings=warnings + _check_custom_layers(config, model, request, prefix))
+        return Findings(warnings=warnings + _check_custom_layers(config, model))
 
     # 4. Compare the model with that of the checkpoint, as far as the latter is known.
     spec = resolve_spec(config, request, tokenizer=tokenizer)
@@ -178,7 +178,7 @@ def check_training(
     is_model_known = start is None or start.config is not None
     if is_model_known:
         config.check_mtp(spec.model)
-        warnings += _check_custom_layers(config, spec.model, request, prefix)
+        warnings += _check_custom_layers(config, spec.model)
         warnings += describe_unbalanced(spec.model, prefix) + _describe_other_family(spec.model, family)
         has_new_tokens = start is not None and start.has_new_tokens
         warnings += _check_rules(config, spec.model, prefix, has_new_tokens=has_new_tokens)
@@ -302,15 +302,12 @@ def _describe_other_family(model: TransformerConfig, requested: str) -> tuple[st
     return (f"model_type {requested} cannot express this model's options, so an export will be a {exported}",)
 
 
-def _check_custom_layers(
-    config: TrainerConfig, model: TransformerConfig, request: EstimateRequest, prefix: str
-) -> tuple[str, ...]:
+def _check_custom_layers(config: TrainerConfig, model: TransformerConfig) -> tuple[str, ...]:
     """Refuse custom layers that fail on the CPU or cannot mask documents, and return warnings."""
     changes = config.model_changes or {}
     if not model.named_layers and not model.is_whole:
         return describe_idle_options(model, changes, is_written=config.model is not None)
     from tokenmill.models.layers.trial import try_layers  # deferred: they import torch
-    from tokenmill.models.whole.rounded_buffers import check_rounded_buffers
     from tokenmill.models.whole.trial import try_whole_model
 
     if config.mask_documents and model.recurrent is not None:
@@ -320,8 +317,6 @@ def _check_custom_layers(
     else:
         warnings = try_layers(model, config.seq_len)
         warnings += describe_idle_options(model, changes, is_written=config.model is not None)
-    if request.gpus > 0 and config.dtype == "auto":
-        check_rounded_buffers(model, prefix)
     return warnings
 
 

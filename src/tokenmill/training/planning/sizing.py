@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, list_steps, read_index, state_of, step_folder
+from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.config.values import Place, build, plain
 from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import InputOrigin
@@ -25,6 +25,7 @@ from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, ports, role
 from tokenmill.tokens.origins import shards_at
+from tokenmill.training.optimization.optimizer_config import DEFAULTS_KEY
 from tokenmill.training.planning.scaling_rules import vocab_size_for
 from tokenmill.training.planning.size_choice import (
     ExpectedTraining,
@@ -93,31 +94,40 @@ def sized(config: TrainerConfig, task: Task) -> TrainerConfig:
     if not pieces:
         return config
     stored = storage.read_json(pieces[0].url)
-    if checkpoint_options := _read_resumed_options(task):
+    if config.optimizer.withholds_decay:
+        config = _with_begun_decay(config, _read_resumed_state(task))
+    state = _read_resumed_state(task) if RESUME_INPUT in task.job.inputs else None
+    if state is not None:
         # The chosen sizes depend on a machine's speed, but a resumed job must keep the sizes of its
         # checkpoint.
         checkpoint_sizes = {
-            key: value for key, value in checkpoint_options.items() if key in (*SIZED_FIELDS, "model")
+            key: value
+            for key, value in state.extra.get("config", {}).items()
+            if key in (*SIZED_FIELDS, "model")
         }
         stored = {**stored, "config": {**stored["config"], **checkpoint_sizes}}
     return _with_size(config, stored, task.world_size, pieces[0].url)
 
 
-def _read_resumed_options(task: Task) -> Mapping[str, Any]:
-    """For a job that resumes from a given checkpoint, return the options that it was trained with.
+def _with_begun_decay(config: TrainerConfig, state: State | None) -> TrainerConfig:
+    """Return the config with the weight decay of a checkpoint whose release chose it for any optimizer."""
+    if state is None or "counters" not in state.extra or DEFAULTS_KEY in state.extra["counters"]:
+        return config
+    begun = state.extra["config"]["optimizer"]
+    decay = {key: begun[key] for key in ("weight_decay", "last_weight_decay")}
+    return replace(config, optimizer=replace(config.optimizer, **decay))
 
-    They come from the newest checkpoint that can be read. For other jobs the result is empty.
-    """
-    if RESUME_INPUT not in task.job.inputs:
-        return {}
+
+def _read_resumed_state(task: Task) -> State | None:
+    """Return the metadata of the newest readable checkpoint that a job resumes from, or None."""
     folders = [step_folder(task.progress_url, step) for step in reversed(list_steps(task.progress_url))]
     if task.job.branched_from:
         folders.append(locate_branch_point(task.run_url, task.job.branched_from))
     input_urls = [piece.url for piece in task.inputs(RESUME_INPUT) if piece.name.endswith(INDEX_NAME)]
     for url in [*(storage.join(folder, INDEX_NAME) for folder in folders), *input_urls]:
         with contextlib.suppress(FormatError):  # the checkpointer deals with a damaged checkpoint
-            return dict(state_of(read_index(url)).extra.get("config", {}))
-    return {}
+            return state_of(read_index(url))
+    return None
 
 
 def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:

@@ -13,12 +13,14 @@ With ``shuffle_len``, the order of the text does not depend on ``seq_len``, so t
 to a context extension.
 """
 
+import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill.checkpoint.index import State
 from tokenmill.tokens.mixture import OrderOptions, StagedMixture
+from tokenmill.tokens.shards import TokenSource
 from tokenmill.tokens.shuffling import SourceOrder
 from tokenmill.training.schedules.mixture import mixture_stages
 
@@ -31,6 +33,10 @@ SOURCE_TOKENS = "source_tokens"
 
 It includes the sources of earlier stages.
 """
+SOURCE_DIGESTS = "source_digests"
+"""Key of the counter that holds each source's ``digest_source``, also for the sources of earlier stages."""
+_NUM_DIGESTED_SHARDS = 4
+_NUM_DIGESTED_TOKENS = 256
 ORDER_OPTIONS = frozenset(["mixture", "exact_shares", "seq_len", "packing", "shuffle_len", "seed"])
 """The options that determine the order of the data. A change in any of them needs new offsets."""
 
@@ -72,11 +78,27 @@ def build_mixture(
     )
 
 
-def find_offsets(parent: State, options: Mapping[str, Any], first_sample: int) -> dict[str, int]:
+def digest_source(shards: Sequence[TokenSource]) -> list[str]:
+    """Return a digest of the start of each of a source's first shards.
+
+    A source that has only grown shares a digest with its earlier self, and one with other files does not.
+    """
+    starts = [
+        shard.read(0, min(shard.num_tokens, _NUM_DIGESTED_TOKENS)).astype("<u4")
+        for shard in shards[:_NUM_DIGESTED_SHARDS]
+        if shard.num_tokens
+    ]
+    return [hashlib.sha256(ids.tobytes()).hexdigest()[:16] for ids in starts]
+
+
+def find_offsets(
+    parent: State, options: Mapping[str, Any], first_sample: int, replaced: Collection[str] = ()
+) -> dict[str, int]:
     """Return the offsets with which a training job continues each source where its checkpoint stopped.
 
     ``parent`` is the metadata of that checkpoint, and ``first_sample`` the index of the job's first sample.
-    Offsets of zero are left out.
+    The sources ``replaced`` now have other files, and start at their first sample. Offsets of zero are left
+    out.
     """
     parent_options = parent.extra["config"]
     keeps_block_order = find_shuffle_len(options) and not describe_new_order(parent_options, options)
@@ -89,6 +111,8 @@ def find_offsets(parent: State, options: Mapping[str, Any], first_sample: int) -
         scaled = {name: offset * parent_options["seq_len"] // seq_len for name, offset in inherited.items()}
         mixture = build_mixture({**parent_options, "seq_len": seq_len}, {SOURCE_OFFSETS: scaled})
         parent_positions = mixture.counts(first_sample)
+
+    parent_positions = {**parent_positions, **dict.fromkeys(replaced, 0)}
 
     # An offset is the distance from where the stage's own mixture would start to where the parent stopped.
     own_positions = build_mixture(options, {}).counts(first_sample)
