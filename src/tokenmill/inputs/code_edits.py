@@ -16,7 +16,7 @@ from tokenmill.errors import InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.script_history import is_written_by_run
-from tokenmill.executors.frozen.unfrozen import is_unfrozen
+from tokenmill.executors.frozen.unfrozen import is_unfrozen, may_be_only_touched
 from tokenmill.run_folder.changes import describe_changes, is_fresh, list_changed_modules, read_last_modules
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, code_key, lay_out
@@ -28,7 +28,7 @@ __all__: list[str] = []
 
 
 def follow_code(
-    recipe: Recipe, run_url: str, modules: UserModules
+    recipe: Recipe, run_url: str, modules: UserModules, *, refuses_doubt: bool = False
 ) -> tuple[Recipe, dict[str, list[str]]]:
     """Give a new label in the recipe's ``edits`` to each job whose code was edited.
 
@@ -36,6 +36,9 @@ def follow_code(
 
     Returns:
         The recipe for the current code, and the changed files of each job whose results are replaced.
+
+    Raises:
+        InputChangedError: with ``refuses_doubt``, a job's only change is the time of a large file.
     """
     changes = {}
     finder = CodeFinder(modules, run_url)
@@ -54,7 +57,10 @@ def follow_code(
             )
             if not digests:
                 continue
-            changed_files = _find_changes(_locate_work(nodes[job.name], run_url), digests)
+            work = _locate_work(nodes[job.name], run_url)
+            changed_files = _find_changes(work, digests)
+            if changed_files and refuses_doubt:
+                _refuse_touched_files(work, changed_files, digests)
         if changed_files:
             changes[job.name] = changed_files
         elif not is_fresh(folder) or code_key(job.name) not in recipe.edits:
@@ -64,6 +70,17 @@ def follow_code(
         recipe = _choose_label(recipe, job, run_url, digests, is_edited=bool(changed_files))
         nodes = lay_out(recipe, run_url)
     return recipe, changes
+
+
+def _refuse_touched_files(folder: JobFolder, changed_files: list[str], digests: Mapping[str, str]) -> None:
+    """Raise InputChangedError if all changed files of a job may only have been touched or copied."""
+    recorded = read_last_modules(folder)
+    if all(may_be_only_touched(recorded[name], digests[name]) for name in changed_files):
+        raise InputChangedError(
+            "a large file that a job reads was written again with the same size, and has no checksum",
+            where=f"job {folder.job.name}: {describe_changes(changed_files)}",
+            fix="if it is unchanged, add --keep-old-inputs; to run the job again, add --use-new-inputs",
+        )
 
 
 def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules, *, is_requeued: bool) -> None:

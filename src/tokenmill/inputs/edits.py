@@ -443,7 +443,9 @@ class _Comparison:
 
     def _follow_code(self, modules: UserModules) -> None:
         """Update the recipe for edited code, and report each affected job."""
-        edited, changes = follow_code(self._recipe, self._url, modules)
+        edited, changes = follow_code(
+            self._recipe, self._url, modules, refuses_doubt=not self._options.uses_new
+        )
         if changes and self._options.keeps_code:
             raise InputChangedError(
                 "the code of a job has changed, but `resume` may run the code that the run has stored",

@@ -44,16 +44,16 @@ def install(source):
     (info / "RECORD").write_text(f"own_words.py,sha256={hashlib.sha256(source.encode()).hexdigest()},1\n")
 
 
-def count_executions():
+def count_executions(*flags, code=0):
     sys.modules.pop("own_words", None)
-    done = CliRunner().invoke(app, ["run", "words.yaml", "--run-dir", "run", "--executor", "local"])
+    done = CliRunner().invoke(app, ["run", "words.yaml", "--run-dir", "run", "--executor", "local", *flags])
     sys.modules.pop("own_words", None)
-    assert done.exit_code == 0, done.output
-    assert "finished work is kept" not in done.output
+    assert done.exit_code == code, done.output
+    assert flags or "finished work is kept" not in done.output
     return len(Path("trace.txt").read_text())
 
 
-@pytest.mark.parametrize("changed", ["words.txt", "code/large.txt", "package"])
+@pytest.mark.parametrize("changed", ["words.txt", "code/large.txt", "package", "unhashed"])
 def test_job_runs_again_after_a_change_but_not_after_its_own_output(changed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("code").mkdir()
@@ -65,8 +65,14 @@ def test_job_runs_again_after_a_change_but_not_after_its_own_output(changed, tmp
         install(ENTRY)
     monkeypatch.syspath_prepend(tmp_path / "code")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "code"))
+    if changed == "unhashed":
+        monkeypatch.setattr("tokenmill.executors.frozen.unfrozen.is_large", lambda num_bytes: True)
     assert count_executions() == 1
     Path("words.txt").touch()
+    if changed == "unhashed":
+        assert count_executions(code=1) == count_executions("--keep-old-inputs") == 1
+        assert count_executions("--use-new-inputs") == 2
+        return
     assert count_executions() == 1
     if changed == "package":
         install(f"{ENTRY}# fixed\n")
