@@ -340,16 +340,16 @@ def _write_change(
 def _rewrite_other_cells(row: RowText, document: Document, rewrite: Rewrite) -> None:
     """Apply a block to the cells outside a row's text, which may hold the only thing that it replaces."""
     edits = []
-    for cell in row.cells:
-        if cell.kind != "joined":
-            try:
-                edits += _rewrite_cells([cell], document, rewrite)
-            except TokenmillError:
-                # A filter may need a whole text. The error is harmless only if the block accepts the cell
-                # after the row's text, and replaces nothing there.
-                longer = cell._replace(value=f"{row.text}\n{cell.text}")
-                if _rewrite_cells([longer], document, rewrite) != [(longer, longer.text)]:
-                    raise
+    other_cells = [cell for cell in row.cells if cell.kind != "joined"]
+    for cell in other_cells:
+        try:
+            edits += _rewrite_cells([cell], document, rewrite)
+        except TokenmillError:
+            # A filter may need a whole text. The error is harmless only if the block accepts the cell after
+            # the row's text, and replaces nothing there.
+            longer = cell._replace(value=f"{row.text}\n{cell.text}")
+            if _rewrite_cells([longer], document, rewrite) != [(longer, longer.text)]:
+                raise
     if changes := [(cell, text) for cell, text in edits if text and text != cell.text]:
         row.write(document, changes)
 

@@ -25,6 +25,8 @@ __all__ = ["read_csv"]
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _MAX_CONTEXTS = 64
+_MAX_EMPTY_ROWS = 1000
+"""A longer run of empty rows is the padding between a table and a stray cell far below it."""
 _UNNAMED = "Unnamed: "
 _SAMPLE_ROWS = 1000
 """Rows sampled to infer column types."""
@@ -159,8 +161,8 @@ def _rows(reader: Any, source: ReadContext, kept_width: int = 0) -> Iterator[tup
         if row is None:
             return
         if any(row) and any(map(str.strip, row)):
-            for empty_number in empty_numbers:
-                yield empty_number, [""] * kept_width
+            if 0 < len(empty_numbers) <= _MAX_EMPTY_ROWS:
+                yield from ((empty_number, [""] * kept_width) for empty_number in empty_numbers)
             empty_numbers.clear()
             yield number, row
         elif kept_width and len(row) == kept_width:
