@@ -116,6 +116,44 @@ def test_mixed_folder_gives_the_same_documents_and_skip_summary_for_any_shard_si
     assert "prices.csv: no_text_column" in summary
 
 
+def test_compressed_xml_among_documents_is_skipped(read):
+    ids, summary = read(NOTES | {"feed.xml.gz": gzip.compress(CLUTTER["feed.xml"])})
+    assert ids == list(NOTES)
+    assert "feed.xml.gz: other_xml" in summary
+
+
+@pytest.mark.parametrize("content", [b"%PDF-1.5\n", b"PK\x03\x04 and more", bytes(range(256))])
+def test_binary_file_never_becomes_text(read, content):
+    with pytest.raises(InputError, match="a file is binary"):
+        read(NOTES | {"other": content}, format="text", encoding="cp1252")
+
+
+def test_binary_file_is_skipped_as_text_if_tolerated(read):
+    ids, summary = read(NOTES | {"a.pdf": b"%PDF-1.5\n"}, tolerance=Tolerance(lost_files=True), format="text")
+    assert ids == list(NOTES)
+    assert "a.pdf: binary" in summary
+
+
+def test_broken_links_among_documents_are_named(read, write, tmp_path):
+    for name in ("thesis.pdf", "2025", ".hidden"):
+        os.symlink(tmp_path / "unmounted", f"{write(NOTES)}/{name}")
+    ids, summary = read(NOTES, shard_bytes=100)
+    assert ids == [name.removeprefix("notes/") for name in NOTES]
+    assert "skipped 2 files" in summary
+    assert all(f"{name}: broken_link" in summary for name in ("thesis.pdf", "2025"))
+
+
+def test_broken_link_in_a_dataset_is_refused(read, write, tmp_path):
+    os.symlink(tmp_path / "unmounted", f"{write({'a.jsonl': ROWS})}/b.jsonl")
+    with pytest.raises(InputError, match="broken link"):
+        read({})
+
+
+def test_advice_for_json_table_among_documents_names_the_file_as_input(read):
+    _, summary = read(NOTES | {"a.json": b'{"modules": [{"text": "a"}, {"text": "b"}]}'})
+    assert "pass this file as an input of its own, and add #field=modules" in summary
+
+
 def test_folder_job_started_by_an_older_release_skips_readme_files(read, monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 7)
     assert read(NOTES | CLUTTER)[0] == list(NOTES)

@@ -22,6 +22,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import ReadItem
 from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
+from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.json_tables import WholeTableError
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
@@ -201,7 +202,8 @@ def read_rows_or_skip(
 
 def _describe_columns(error: MissingColumnError) -> str:
     if isinstance(error, WholeTableError):
-        return f"({error.what}); {error.fix}"
+        # Options such as #field apply to all files of a path, so they do not suit the folder.
+        return f"({error.what}); pass this file as an input of its own, and {error.fix}"
     return f"(its columns: {shorten(error.got)}); to read one: --text-column NAME"
 
 
@@ -209,7 +211,7 @@ def read_or_skip(read: _Read, found: FileType, file: BinaryIO, source: ReadConte
     """Yield the documents of a file. A file without any is counted as skipped, not as broken."""
     account = source.account
     if found.format == "mediawiki":
-        yield from _read_xml(read, file, source)
+        yield from read_xml(read, file, source)
         return
     with account.trying_file(source.piece, is_table=found.group == "table") as trial:
         try:
@@ -223,10 +225,10 @@ def read_or_skip(read: _Read, found: FileType, file: BinaryIO, source: ReadConte
             trial.detail = _describe_columns(error)
 
 
-def _read_xml(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
-    """Yield the documents of a MediaWiki dump, and skip any other XML file."""
-    file.seek(0)
-    if b"<mediawiki" in file.read(_XML_HEAD_BYTES):
+def read_xml(read: _Read, file: BinaryIO, source: ReadContext) -> Iterator[ReadItem]:
+    """Yield the documents of a MediaWiki dump, and skip any other XML file, plain or compressed."""
+    head = read_whole(file, source.uncounted(), _XML_HEAD_BYTES).replace(b"\0", b"")  # UTF-16 has zeros
+    if b"<mediawiki" in head or not head:  # without a head the file is damaged, which the reader reports
         yield from read(file, source)
     else:
         source.account.skip_file(source.piece, "other_xml", "(it is not a MediaWiki dump)")
@@ -268,10 +270,20 @@ def refuse_skipped_sources(task: Task, account: Account) -> None:
     """Fail the job if it has skipped a file that the user named, or that is a main part of the input.
 
     Raises:
-        InputError: such a file is an archive, a table without the text column, or of an unknown type.
+        InputError: such a file is an archive, a table without the text column, or of an unknown type; or
+            a file is binary although ``reader.format`` is text.
     """
     files = account.files
-    if task.job.tolerance.lost_files or files.whole is None:
+    if task.job.tolerance.lost_files:
+        return
+    if files.whole is None:  # there is no survey if the user has named the format
+        if binary_urls := [url for url, (_, reason, _) in files.skipped.items() if reason == "binary"]:
+            raise InputError(
+                "reader.format is text, but a file is binary",
+                where=binary_urls[0],
+                fix=f"read each file by its extension: --set jobs.{task.job.name}.config.reader.format=auto; "
+                f"or continue without such files: --set jobs.{task.job.name}.tolerance.lost_files=true",
+            )
         return
     pieces = (
         piece for pieces in task.shard.inputs.values() for piece in pieces if piece.url in files.skipped

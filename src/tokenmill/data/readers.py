@@ -49,6 +49,7 @@ from tokenmill.listing.file_types import (
     is_prose_description,
 )
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.storage.paths import is_wiki_dump
 
 __all__ = [
     "Account",
@@ -236,6 +237,12 @@ def _read_pieces(
             read = functools.partial(folder.read_or_skip, read, file_type)
         elif file_type.group == "shard" and file_type.format in ROW_FORMATS:
             read = functools.partial(folder.read_rows_or_skip, read, survey_input)
+        elif (
+            file_type.format == "mediawiki"
+            and is_wiki_dump(planned_piece.url)
+            and survey_input().is_documents
+        ):
+            read = functools.partial(folder.read_xml, read)
         if folder.is_dispensable(planned_piece, file_type, survey, config):
             read = functools.partial(folder.read_what_is_left, read)
         if survey.is_documents and file_type.format in ("csv", "jsonl"):

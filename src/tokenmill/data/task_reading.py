@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from tokenmill.data import folder
+from tokenmill.data.broken_links import count_broken_links
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.guard import report_skipped
@@ -147,6 +148,7 @@ def report_reading(task: Task, account: Account) -> None:
         InputError: more documents have failed than it tolerates, or too few files give text.
     """
     account.check(task.job)
+    count_broken_links(task, account)
     folder.report_files(task, account)
     folder.check_enough_is_left(task, account)
     folder.refuse_skipped_sources(task, account)

@@ -32,6 +32,7 @@ _SIGNS_OF_LOSS = (
 )
 """Parts of the names of the counters that the checks need. Other jobs pass without reading the storage."""
 _UNREADABLE = (
+    "broken_link",
     "cpu_limit",
     "crashed",
     "cut_off",

@@ -90,12 +90,24 @@ def files_at(path: str) -> set[str]:
     Raises:
         InputError: a folder cannot be read.
     """
-    if os.path.exists(path):
+    return {file for file in _entries_at(path) if os.path.isfile(file)}
+
+
+def find_broken_links(path: str) -> list[str]:
+    """Return the links without a target at or below a local path or glob, except hidden ones."""
+    for pattern in candidate_globs(path):
+        if entries := [entry for entry in _entries_at(pattern) if not is_hidden(entry, path)]:
+            return sorted(entry for entry in entries if not os.path.exists(entry) and os.path.islink(entry))
+    return []
+
+
+def _entries_at(path: str) -> set[str]:
+    """Return everything but folders at or below a path, or at or below the matches of a glob."""
+    if os.path.lexists(path):
         matched = [path]
     else:
         matched = glob.glob(path, recursive=True, include_hidden=True) if glob.has_magic(path) else []
-    files = {os.path.normpath(file) for item in matched for file in _files_below(item)}
-    return {file for file in files if os.path.isfile(file)}
+    return {os.path.normpath(file) for item in matched for file in _files_below(item)}
 
 
 def _files_below(path: str) -> Iterator[str]:

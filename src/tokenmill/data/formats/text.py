@@ -5,23 +5,34 @@ parts.
 """
 
 import itertools
+import re
 from collections.abc import Iterator
 from typing import BinaryIO
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.lines import read_lines_of
+from tokenmill.data.formats.lines import read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.text.encodings import decode_by_guess
 from tokenmill.listing.file_formats import COMPRESSIONS
+from tokenmill.listing.file_types import find_type
 
 __all__ = ["read_text"]
 
 _PART_BYTES = 1_000_000
 """Size of the parts into which an overlong text file is cut. It is about the size of a long book."""
+_BINARY_OPENINGS = (b"%PDF-", b"PK\x03\x04")
+_CONTROL_BYTE = re.compile(rb"[\x00-\x07\x0e-\x1a]")
+_MAX_CONTROL_SHARE = 0.04
+"""Share of control bytes above which a file is binary. Compressed data has about twice as many."""
+_MAX_STRAY_CONTROL_BYTES = 8
 
 
 def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """Yield the documents of a plain or compressed text file, split by ``text_unit``."""
+    if source.config.format == "text" and _is_binary(file, source):
+        reason = "media" if find_type(source.piece.url).group == "media" else "binary"
+        source.account.skip_file(source.piece, reason, "(the file is not text)")
+        return
     if source.config.text_unit == "line":
         for position, line in read_lines_of(file, source):
             yield from _document(bytes(line).rstrip(b"\r"), position, source)
@@ -35,6 +46,13 @@ def read_text(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     is_whole_file = source.config.text_unit == "file"
     for position, data in _read_paragraphs(file, source.whole(), is_whole_file):
         yield from _document(data, position, source, is_file=is_whole_file)
+
+
+def _is_binary(file: BinaryIO, source: ReadContext) -> bool:
+    """Return whether the start of a file shows that it is not text, in any encoding."""
+    head = stored_text(file, source.uncounted()).head
+    max_control_bytes = max(_MAX_STRAY_CONTROL_BYTES, _MAX_CONTROL_SHARE * len(head))
+    return head.startswith(_BINARY_OPENINGS) or len(_CONTROL_BYTE.findall(head)) > max_control_bytes
 
 
 def _needs_cutting(file: BinaryIO, source: ReadContext) -> bool:

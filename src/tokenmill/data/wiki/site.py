@@ -135,8 +135,8 @@ def read_site(head: bytes, url: str) -> WikiSite:
             where=url,
             expected="<mediawiki> at its start, as in enwiki-latest-pages-articles-multistream.xml.bz2",
             got=repr(head[:60].decode(errors="replace")),
-            fix="remove the file from the input, or read it as plain text: "
-            "--set jobs.JOB.config.reader.format=text",
+            fix="remove the file from the input, or skip such files: "
+            "--set jobs.JOB.config.reader.input_kind=documents",
         )
     end = _HEAD_END.search(head, start.start()) if start else None
     xml = head[start.start() : end.start()] + b"</mediawiki>" if start and end else b""
