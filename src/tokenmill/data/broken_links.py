@@ -25,7 +25,7 @@ def count_broken_links(task: Task, account: Account) -> None:
     """Record the broken links of the inputs that ``account`` has read as skipped files.
 
     Raises:
-        InputError: a link stands for a file of a dataset, and the job tolerates no lost files.
+        InputError: a file of a dataset is a broken link, and the job tolerates no lost files.
     """
     files = account.files
     for name, pieces in task.shard.inputs.items():
@@ -34,7 +34,9 @@ def count_broken_links(task: Task, account: Account) -> None:
             continue
         folder = open_job_folder(task)
         source = folder.sources.get(name) if folder.num_shards() is not None else None
-        for link in _list_links(source) if source else ():
+        if source is None:
+            continue
+        for link in _list_links(source):
             found = find_type(link)
             if found.group == "media":
                 continue
