@@ -26,7 +26,8 @@ from own_cluster import has_slurm, start_cluster
 from own_home import enter_empty_home, get_user_environment, remove_downloads
 from resuming import Resuming
 
-from tokenmill import storage, telemetry
+from tokenmill import storage
+from tokenmill.run_folder.reporting import telemetry
 
 collect_ignore = ["support"]
 pytest_plugins = ["shortcuts", "tiers", "scheduling", "live_results"]

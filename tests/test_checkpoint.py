@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import read_index
-from tokenmill.checkpoint.tensor_files import (
+from tokenmill.errors import FormatError, InputError, StorageError, VersionError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import (
     Box,
     Checkpoint,
     State,
@@ -22,7 +22,7 @@ from tokenmill.checkpoint.tensor_files import (
     write_index,
     write_shard,
 )
-from tokenmill.errors import FormatError, InputError, StorageError, VersionError
+from tokenmill.run_folder.files.checkpoint_index import read_index
 from tokenmill.run_folder.jobs.job import Piece
 
 STATE = State(step=7, consumed_tokens=700, model={"hidden_size": 4}, extra={"tokenizer_sha256": "ab"})

@@ -39,15 +39,15 @@ jobs:
 """
 PROBE = """
 import multiprocessing, os, resource
-from tokenmill import native
+from tokenmill.base import jit
 from tokenmill.base import system
-from tokenmill.native import compiling
+from tokenmill.base.jit import compiling
 
-@native.compiled
+@jit.compiled
 def inner(x):
     return x + 1
 
-@native.compiled
+@jit.compiled
 def outer(x):
     return inner(x) * 10
 

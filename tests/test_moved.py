@@ -49,8 +49,9 @@ from tokenmill.executors.secrets import declared
 assert script.__name__ == "tokenmill.backends.slurm.scripts.script"
 assert Reign.__name__ == "DriverLock"
 assert pickle.loads(b"ctokenmill.executors.reign\\nReign\\n.") is Reign
-assert tokenmill.executors.simulation.picture.__name__ == "tokenmill.simulation.page"
-assert (verify.__module__, units.__spec__.name) == ("tokenmill.cli.verify", "tokenmill.html.units")
+assert tokenmill.executors.simulation.picture.__name__ == "tokenmill.operations.simulation.page"
+assert verify.__module__ == "tokenmill.cli.verify"
+assert units.__spec__.name == "tokenmill.run_folder.reporting.units"
 """
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True)
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.telemetry import Counters, Report
+from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
 NAMES = st.sampled_from(["documents", "length_max", "length_min"])
 COUNTERS = st.lists(st.tuples(NAMES, st.integers(-100, 100)), max_size=20)

@@ -13,9 +13,9 @@ from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import files, run_job, write_model
 from typer.testing import CliRunner
 
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import InputError, TrainingError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset

@@ -13,8 +13,8 @@ from tokenmill.alignment.planning.fit import CPU_RESERVED_BYTES, choose, setup_o
 from tokenmill.alignment.session import open_session
 from tokenmill.api.estimates import estimate_jobs
 from tokenmill.base import system
-from tokenmill.checkpoint import tensor_files
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.jobs.job import Resources, TaskStopped

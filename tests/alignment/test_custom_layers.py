@@ -13,8 +13,8 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import FormatError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -17,10 +17,10 @@ from tokenmill.alignment.planning.fit import choose, setup_of
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
-from tokenmill.telemetry import is_warning
+from tokenmill.run_folder.reporting.telemetry import is_warning
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
 
 MERGE = "tokenmill.alignment.adapters.run_merge"

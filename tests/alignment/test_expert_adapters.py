@@ -19,10 +19,10 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
 from tokenmill.config import values
 from tokenmill.errors import FormatError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.files import load_tokenizer, plain_name

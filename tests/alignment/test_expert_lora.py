@@ -28,9 +28,9 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.reinforcement.sampling import build_policy_engine
 from tokenmill.alignment.weights import Role, merged_weights
 from tokenmill.api.estimates import fit_recipe
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.kernels.packed_products import pack, unpacked
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset

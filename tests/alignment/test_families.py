@@ -6,8 +6,8 @@ import transformers
 from tools.compare.pretrained.families import options_of
 from tools.lib.alignment_jobs import run_job, write_model
 
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.families import read_config
 
 SHORT = {"num_steps": 2, "batch_size": 4, "learning_rate": 0.01, "heldout_examples": 0}

@@ -12,10 +12,10 @@ from tools.lib.parity_runs import TWO_RANKS
 from tools.lib.ranks import pool, succeeded
 
 from tokenmill.alignment import first_step
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
 from tokenmill.inference.gpu.first_step import compare_with_plain
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
+from tokenmill.models.checkpoint import tensor_files
 
 OPTIONS = {"batch_size": 4, "num_steps": 2, "learning_rate": 0.01, "heldout_examples": 2}
 OPTIONS |= {"heldout_points": 0, "num_shown_answers": 0}

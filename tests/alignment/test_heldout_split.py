@@ -26,7 +26,7 @@ from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.cli import app
 from tokenmill.config import yaml_values
 from tokenmill.errors import InputError
-from tokenmill.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
+from tokenmill.recipes.sample_data.rows import NUM_TRAINED, write_chat, write_preferences
 from tokenmill.tokens.tokenizer import train
 
 TOKENIZER = train(["a b c d"], vocab_size=262)

@@ -15,8 +15,8 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.microbatches import rows_of
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.kernels.log_probabilities import CHUNK_VALUES
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig

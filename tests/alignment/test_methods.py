@@ -28,10 +28,10 @@ from tokenmill.alignment.comparison import summary
 from tokenmill.alignment.preferences import reference
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.alignment.reinforcement.unscored import check_unscored
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError, JobError, TrainingError
 from tokenmill.kernels.checking.fast_paths import recording_use
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.run_folder.jobs.job import Sharding, TaskStopped

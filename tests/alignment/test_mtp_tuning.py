@@ -16,9 +16,9 @@ from tokenmill.alignment.planning.memory import peaks_of
 from tokenmill.alignment.preferences.dpo import DpoConfig
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

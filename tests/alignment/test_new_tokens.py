@@ -16,10 +16,10 @@ from typer.testing import CliRunner
 
 from tokenmill.alignment.adapter_card import build_card
 from tokenmill.alignment.new_tokens import choose_tokenizer
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, FormatError, IdentityError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, open_pieces
 from tokenmill.models.presets import preset
 from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -25,7 +25,7 @@ from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
 from tokenmill.alignment.verdict.outcome import decide, is_start_best, rank_step
 from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, Scores
 from tokenmill.alignment.verdict.wording import describe_outcome, list_doubts
-from tokenmill.checkpoint import tensor_files
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.tokens.files import load_tokenizer

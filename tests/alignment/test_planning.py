@@ -28,7 +28,7 @@ from tokenmill.cli import app
 from tokenmill.config import values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.recipes import find_recipe, load_recipe

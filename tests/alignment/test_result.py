@@ -9,7 +9,7 @@ from alignment_ranks import masters
 from tools.lib.alignment_jobs import run_job
 from tools.lib.ranks import pool, succeeded
 
-from tokenmill.checkpoint.tensor_files import open_pieces
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.pretrained import CHANGE_KEY, ModelExportConfig

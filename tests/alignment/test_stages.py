@@ -17,8 +17,8 @@ from tools.lib.ranks import pool, succeeded
 from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerprint
 from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
 from tokenmill.alignment.stages import add_history
-from tokenmill.checkpoint.tensor_files import State, open_pieces
 from tokenmill.errors import FormatError, IdentityError
+from tokenmill.models.checkpoint.tensor_files import State, open_pieces
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.presets import preset
 from tokenmill.models.tuning import Tuning

@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 from tokenmill.alignment.task_metrics import measuring
 from tokenmill.alignment.task_metrics.tasks import find_selected, read_tasks
 from tokenmill.alignment.updater import Updater
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import TaskStopped

@@ -15,10 +15,10 @@ from tokenmill.alignment.microbatches import Microbatch, rows_of
 from tokenmill.alignment.planning.fit import setup_of
 from tokenmill.alignment.planning.memory import layout_of
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.checking.verdicts import forcing_checks, read_verdicts
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.jobs.job import TaskStopped
 

@@ -7,8 +7,8 @@ import torch
 from tools.lib.alignment_jobs import ROWS, metrics_of, run_job, run_task, task_of, write_rows
 from typer.testing import CliRunner
 
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 
 SHORT = {"num_steps": 2, "batch_size": 2, "learning_rate": 0.01, "heldout_examples": 0}
 

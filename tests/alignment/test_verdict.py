@@ -29,9 +29,9 @@ from tokenmill.alignment.verdict.wording import (
     describe_outcome,
     describe_result,
 )
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.inference.generation.cpu_decoder import CpuDecoder
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.operations.curves.figures import line_points

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill.base import deferred
-from tokenmill.native.dependencies import digest_kernel
+from tokenmill.base.jit.dependencies import digest_kernel
 
 needs_hook = pytest.mark.skipif(sys.version_info >= (3, 13), reason="nothing is deferred there")
 

@@ -16,9 +16,10 @@ from unittest import mock
 import pytest
 import torch
 
-from tokenmill import native
 from tokenmill.backends.pool import preload
-from tokenmill.base import internals
+from tokenmill.base import internals, jit
+from tokenmill.base.jit import cache, dependencies
+from tokenmill.base.jit.compiling import ForkingCache
 from tokenmill.data.classifiers import fasttext_model
 from tokenmill.data.extraction import extractors
 from tokenmill.data.extraction.office.convert import office_extractor
@@ -35,8 +36,6 @@ from tokenmill.kernels import adamw, attention, attention_cuda, swiglu
 from tokenmill.kernels.matmuls import fp8
 from tokenmill.models import parameters
 from tokenmill.models.whole import published
-from tokenmill.native import cache, dependencies
-from tokenmill.native.compiling import ForkingCache
 from tokenmill.parallel import collectives, linear, unit_passes
 from tokenmill.tokens.tokenizer import tokenizers_package
 from tokenmill.training import recompute, torch_setup
@@ -107,8 +106,8 @@ def test_fallback_for_a_missing_private_api_gives_the_same_result_and_warns_once
 @pytest.mark.not_quick
 def test_installed_libraries_have_every_private_api_that_tokenmill_uses(monkeypatch):
     monkeypatch.setattr(internals, "_verdicts", {})
-    names = [f"numba.core.{name}" for name in native._CACHE_INTERNALS]
-    names.extend(native.shortcuts.REPLACEMENTS)
+    names = [f"numba.core.{name}" for name in jit._CACHE_INTERNALS]
+    names.extend(jit.shortcuts.REPLACEMENTS)
     names.extend(internals._NUM_PARAMETERS)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()
@@ -181,9 +180,9 @@ def test_numba_kernel_compiles_without_the_custom_cache_if_a_private_api_is_miss
     def double(value):
         return 2 * value
 
-    assert isinstance(native._dispatcher(double, {})._cache, ForkingCache)
+    assert isinstance(jit._dispatcher(double, {})._cache, ForkingCache)
     take_away("numba.core.compiler.CompileResult._rebuild")
-    kernel = native._dispatcher(double, {})
+    kernel = jit._dispatcher(double, {})
     assert not isinstance(kernel._cache, ForkingCache)
     assert kernel(21) == 42
 
@@ -192,7 +191,7 @@ def test_numba_kernel_compiles_without_the_custom_cache_if_a_private_api_is_miss
 def test_custom_numba_cache_is_disabled_if_a_private_numba_signature_changed(name, monkeypatch, caplog):
     monkeypatch.setattr(internals, "_verdicts", {})
     monkeypatch.setattr(f"numba.core.{name}", lambda self, sig, context, flags=None: None)
-    assert not isinstance(native._dispatcher(lambda value: value, {})._cache, ForkingCache)
+    assert not isinstance(jit._dispatcher(lambda value: value, {})._cache, ForkingCache)
     assert name in caplog.text
 
 

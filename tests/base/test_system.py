@@ -23,7 +23,7 @@ MAY_ASSUME_LINUX = {
     "mapping/item_files.py",  # it only compares a path with /sys
     "mapping/named_files.py",  # it only compares a path with /proc
     "mapping/submitit/call.py",  # calls run only on the nodes of SLURM
-    "native/compiling.py",  # it forks only if CAN_FORK
+    "base/jit/compiling.py",  # it forks only if CAN_FORK
 }
 
 

@@ -205,7 +205,9 @@ def test_leaderboard_skips_runs_that_have_no_evaluation_results(tmp_path: Path) 
 
 def test_compare_in_the_browser_suggests_the_evaluate_command_for_a_printed_comparison(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("tokenmill.ui.server.serve_runs", lambda _, on_ready, **options: on_ready(8750))
+    monkeypatch.setattr(
+        "tokenmill.cli.dashboard.server.serve_runs", lambda _, on_ready, **options: on_ready(8750)
+    )
     for name in "ab":
         (tmp_path / name).mkdir()
     assert "tokenmill evaluate a b --tasks piqa" in CliRunner().invoke(app, ["compare", "a", "b"]).output

@@ -15,9 +15,9 @@ from tools.lib.alignment_jobs import ROWS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill.api.tuning.row_checks import check_rows
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.inference.quantization import kept_answers
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.recipes import load_recipe
@@ -255,8 +255,8 @@ def test_export_rejects_a_mismatched_tokenizer_and_a_run_without_trained_weights
 @pytest.mark.not_quick
 @pytest.mark.parametrize("name", ["folder", "file.gguf"])
 def test_a_long_export_shows_its_progress(made, tmp_path, monkeypatch, name):
-    monkeypatch.setattr("tokenmill.telemetry._MIN_MEASURED_SECONDS", 0.0)
-    monkeypatch.setattr("tokenmill.telemetry.STATUS_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.run_folder.reporting.telemetry._MIN_MEASURED_SECONDS", 0.0)
+    monkeypatch.setattr("tokenmill.run_folder.reporting.telemetry.STATUS_SECONDS", 0.0)
     printed = invoke("export", made / "full", tmp_path / name)
     assert re.search(r"[1-9][\d,]* of [\d,]+ parameters exported, .* left", printed)
     assert re.findall(r"(\w+) [\d,]+ parameters exported", printed)[-1] == "all"

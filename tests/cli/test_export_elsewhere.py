@@ -18,10 +18,10 @@ from tools.lib.hub_uploads import WritableHub
 from tools.lib.web_mock import Reply
 from typer.testing import CliRunner
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.prompts import prompt_ids

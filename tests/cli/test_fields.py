@@ -9,9 +9,9 @@ from typer.testing import CliRunner, Result
 
 from tokenmill import recipes
 from tokenmill.cli import app
+from tokenmill.cli.editing.keys import list_keys
+from tokenmill.cli.editing.schema_builder import SchemaBuilder
 from tokenmill.data.pipeline import BlockConfig
-from tokenmill.editing.keys import list_keys
-from tokenmill.editing.schema_builder import SchemaBuilder
 
 
 def invoke(*words: str) -> Result:

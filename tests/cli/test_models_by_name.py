@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from tokenmill import storage
 from tokenmill.cli import app
-from tokenmill.inputs.model_names import downloaded, open_hub_model, path_or_hub
+from tokenmill.executors.references.model_names import downloaded, open_hub_model, path_or_hub
 from tokenmill.models import stored
 from tokenmill.models.huggingface.dequantise import METHODS
 

@@ -19,9 +19,9 @@ from tokenmill.alignment.preparing.templates import PLAIN_TEMPLATE
 from tokenmill.api.saved_command import describe_command
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.tuning.threads import choose_threads, count_free_cores, with_threads
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.run_folder.graph import lay_out

@@ -18,16 +18,16 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_again, read_do
 from tokenmill.data.removal.hits import list_wholes
 from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.errors import FormatError, InputError, MissingExtraError
-from tokenmill.inputs.contents import digest_content
-from tokenmill.listing.input_files import InputFile
+from tokenmill.executors.references.contents import digest_content
 from tokenmill.operations.report_sections.files import build_text_warnings, format_files
 from tokenmill.recipes import load_recipe
 from tokenmill.recipes.budget.text import amount_of, keep_text_files
 from tokenmill.run_folder.jobs.job import Job, Sharding, Task, Tolerance
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.listings import InputListing
-from tokenmill.telemetry import Counters, Report
+from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
 NOTES = {f"notes/{number}.TXT": b"Every basket is weighed at the gate. " * 9 for number in range(3)}
 ROWS = b"".join(json.dumps({"text": f"Row {number}."}).encode() + b"\n" for number in range(500))

@@ -1,6 +1,6 @@
 """Font and media files in an input folder that also has text files."""
 
-from tokenmill.listing.file_types import find_type, survey_input
+from tokenmill.run_folder.listing.file_types import find_type, survey_input
 
 
 def test_font_and_media_files_are_skipped_and_not_counted_as_text_candidates():

@@ -31,9 +31,9 @@ from tokenmill.data.row_text import RowText, write_back
 from tokenmill.data.words import lexicon
 from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
+from tokenmill.run_folder.listing.locations import files_of_paths
 
 PAGE = (
     "<html><body><nav>Home</nav><p>" + "A paragraph of a page with words in it. " * 9 + "</p></body></html>"

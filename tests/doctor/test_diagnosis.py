@@ -15,8 +15,8 @@ from tokenmill.doctor.hardware import hardware_text
 from tokenmill.doctor.journal import RankRecord
 from tokenmill.doctor.page import doctor_page
 from tokenmill.doctor.pairs import network_partners, node_partners
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.executors.sites.site import Site
-from tokenmill.inputs.named_files import load_hardware
 
 H100 = load_hardware("h100")
 SITE = Site(name="lab")

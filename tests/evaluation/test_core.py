@@ -27,7 +27,7 @@ from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.engine import Engine, load_engine
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -22,7 +22,7 @@ from tokenmill.evaluation.in_training import EvaluationHook, InTrainingConfig, p
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.telemetry import NoTracker
+from tokenmill.run_folder.reporting.telemetry import NoTracker
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train

@@ -78,7 +78,7 @@ def test_loaded_model_keeps_none_of_its_files_memory_mapped(tmp_path, kind, dtyp
 
 def test_loaded_classifier_keeps_none_of_its_files_memory_mapped(tmp_path):
     pytest.importorskip("transformers")
-    from tokenmill import encoders
+    from tokenmill.data import encoders
 
     write_model(tmp_path, "folder", "float32")
     loaded = encoders._load(tmp_path, "", new_head=True)

@@ -11,6 +11,8 @@ from tools.lib.published_configs import list_published, read_published, write_pu
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.api.options import Output
+from tokenmill.base.jit.activity import on_activity
+from tokenmill.base.jit.model_cache import cache_folder
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.inference.loading import load_model
@@ -23,8 +25,6 @@ from tokenmill.models.huggingface.family_table import FAMILIES
 from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
-from tokenmill.native.activity import on_activity
-from tokenmill.native.model_cache import cache_folder
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, train
 
@@ -42,7 +42,7 @@ QUICK = StartOptions(is_quick=True, keeps_bfloat16=True)
 @pytest.fixture(autouse=True)
 def empty_cache(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("tokenmill.native.model_cache._SETTLED_SECONDS", 0)
+    monkeypatch.setattr("tokenmill.base.jit.model_cache._SETTLED_SECONDS", 0)
 
 
 @functools.cache

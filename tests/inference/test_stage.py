@@ -12,10 +12,10 @@ from stage_programs import answers, by_gang
 from tools.lib.ranks import pool, succeeded
 from trained import TrainedModel
 
-from tokenmill.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.stage import load_stage
+from tokenmill.models.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -25,20 +25,20 @@ from training_programs import changed, write_tokens
 from training_runs import one, two
 
 import tokenmill
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import read_index
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.mtp_weights import read_folder_mtp, with_mtp, without_mtp
 from tokenmill.models.origins import model_at
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import read_index
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.importing import write_checkpoint

@@ -16,16 +16,16 @@ from tools.lib.alignment_jobs import run_job
 from tools.lib.tasks import piece_of
 
 from tokenmill.alignment.planning.origins import sizes_at
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
-from tokenmill.listing.input_files import InputFile
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.origins import model_at
 from tokenmill.models.stored import find_model, read_model
 from tokenmill.recipes.external_models import is_external
 from tokenmill.recipes.preflight import facts_of
+from tokenmill.run_folder.listing.input_files import InputFile
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 VOCAB, HIDDEN, LAYERS, CONTEXT = 288, 16, 2, 77

@@ -6,6 +6,7 @@ import ledgers
 import pytest
 
 from tokenmill.api import runs
+from tokenmill.cli.dashboard.series import SeriesOptions, build_series
 from tokenmill.compat.training_figures import PLOTS, add_to_report
 from tokenmill.operations.curves import image
 from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
@@ -13,8 +14,7 @@ from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report import add_curves, collect
 from tokenmill.operations.report_page import html_page
 from tokenmill.operations.results import results_of
-from tokenmill.telemetry import Report
-from tokenmill.ui.series import SeriesOptions, build_series
+from tokenmill.run_folder.reporting.telemetry import Report
 
 
 @pytest.fixture

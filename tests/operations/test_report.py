@@ -13,13 +13,13 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import InputError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.driver_lock import lock_run
-from tokenmill.html import page, svg, units
 from tokenmill.operations import cost, report
 from tokenmill.operations.report_page import _leading_parts, html_page
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
+from tokenmill.run_folder.reporting import page, svg, units
+from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.run_folder.secrets import Redactor
-from tokenmill.telemetry import Report
 
 HOSTILE = "</style><script>alert('x')</script> & \"quotes\" <img src=x onerror=y>"
 ENTRIES = Path(__file__).parents[1] / "support"

@@ -8,7 +8,7 @@ import pytest
 
 from tokenmill.operations.report_sections.results import results_html
 from tokenmill.operations.results import UNTRAINED_ROW, print_next, print_results, results_of
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 REPORT = json.loads((Path(__file__).parents[1] / "executors/golden" / "quickstart_report.json").read_text())
 

@@ -9,12 +9,12 @@ from tools.lib.runs import job_spec, write_yaml
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import telemetry
 from tokenmill.cli import app
 from tokenmill.operations.runs.listing import RunWatch
 from tokenmill.operations.runs.remaining import estimate_run
 from tokenmill.operations.watch import Watcher
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.reporting import telemetry
 
 
 def run_job(folder, job, **inputs):

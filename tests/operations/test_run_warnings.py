@@ -3,7 +3,7 @@
 import tokenmill
 from tokenmill.operations import notify
 from tokenmill.operations.report_sections.run_warnings import list_warnings, warnings_html
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 
 def test_run_warnings_are_deduplicated_across_jobs_and_html_escaped():

@@ -39,8 +39,8 @@ def train_with_own_tokenizer(config: Options, task: Task) -> None:
     import torch
     from training_programs import MODEL
 
-    from tokenmill.checkpoint.tensor_files import State
     from tokenmill.config.values import plain
+    from tokenmill.models.checkpoint.tensor_files import State
     from tokenmill.training.checkpointing.importing import publish_weights
 
     train(config, task)

@@ -126,4 +126,4 @@ def test_no_source_module_unpickles_data_from_the_network():
     unpickling.remove("api/objects/functions.py")  # so does the module that it writes for a reward
     unpickling.remove("api/submitit/starting.py")  # it reads the pipe from its parent
     # One reads a socket pair of its parent, and the other the user's own cache of kernels.
-    assert unpickling == {"inference/ranks/rank_processes.py", "native/cache.py"}
+    assert unpickling == {"inference/ranks/rank_processes.py", "base/jit/cache.py"}

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import split_budget
 from tokenmill.recipes.budget.text import TextAmount, amount_of, reading_of
 from tokenmill.recipes.loading import load_edition
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import files_of_paths
 
 
 def amount(name: str, num_bytes: float) -> TextAmount:

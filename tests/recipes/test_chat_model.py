@@ -18,9 +18,9 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.reading import read_run
 
 ROOT = Path(__file__).parents[2]

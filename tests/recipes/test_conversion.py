@@ -17,7 +17,6 @@ from tokenmill.config import yaml_values
 from tokenmill.data.batch_encoder import _find_appended_ids
 from tokenmill.data.readers import Account
 from tokenmill.evaluation.tasks.items import whole_file
-from tokenmill.listing.locations import list_input
 from tokenmill.recipes import load_recipe
 from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.trl_policy import OPEN_R1_DEFAULTS
@@ -25,6 +24,7 @@ from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.trl_values import TRL_VALUES
 from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.tokens.shards import open_shards
 from tokenmill.tokens.tokenizer import Tokenizer
 

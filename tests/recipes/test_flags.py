@@ -16,16 +16,16 @@ from tokenmill.api.flags import print_flag_values
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
+from tokenmill.cli.editing.completion import complete
 from tokenmill.config import yaml_values
-from tokenmill.editing.completion import complete
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.resources import NodeFacts
+from tokenmill.recipes.flags.short_keys import preview_overrides
+from tokenmill.recipes.flags.standard import ALL_OPTIONS, STANDARD_OPTIONS
 from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, translate_flags
 from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
-from tokenmill.recipes.keys.outline import RecipeOutline
-from tokenmill.recipes.keys.short import preview_overrides
-from tokenmill.recipes.keys.standard import ALL_OPTIONS, STANDARD_OPTIONS
 from tokenmill.recipes.loading import _TASKS, load_edition, read_draft
 from tokenmill.run_folder.reading import folders_of
 

@@ -8,8 +8,8 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.api.saved_command import load_changed, read_command
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inputs.data_names import resolve_dataset
-from tokenmill.inputs.shell_paths import expand_path
+from tokenmill.executors.references.data_names import resolve_dataset
+from tokenmill.executors.references.shell_paths import expand_path
 from tokenmill.recipes import load_recipe
 
 RECIPE = """\

@@ -15,12 +15,12 @@ from typer.testing import CliRunner
 from tokenmill import recipes
 from tokenmill.api.estimates import fit_recipe
 from tokenmill.backends.pool.preload import preload_inputs
-from tokenmill.checkpoint.index import FORMAT_VERSION, index_digest
 from tokenmill.cli import app
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.models.presets import preset
 from tokenmill.recipes.given_tokenizer import IMPORTER, TRAINER
+from tokenmill.run_folder.files.checkpoint_index import FORMAT_VERSION, index_digest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.engine import FastEngine

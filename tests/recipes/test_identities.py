@@ -8,7 +8,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.config import yaml_values
-from tokenmill.inputs.finder import HOME
+from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.run_folder.graph import lay_out
 

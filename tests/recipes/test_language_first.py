@@ -10,6 +10,7 @@ import yaml
 import zstandard
 
 import tokenmill
+from tokenmill.base.jit import ahead
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters.language import Language, LanguageConfig
@@ -17,7 +18,6 @@ from tokenmill.data.filters.page_language import CheckedPageLanguage, PageLangua
 from tokenmill.data.pipeline import PipelineConfig
 from tokenmill.data.rows import find_whole_piece
 from tokenmill.errors import ConfigError
-from tokenmill.native import ahead
 from tokenmill.operations.language_loss import language_loss_figures
 
 ENGLISH = "The old bridge over the river was closed on Monday, after engineers found cracks in two piers. "

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import recipes
+from tokenmill.api.training_summary.routes import list_routes
 from tokenmill.cli import app
 from tokenmill.data.publishing.history import read_result_history
 from tokenmill.errors import ConfigError
@@ -23,7 +24,6 @@ from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import TokenShard
-from tokenmill.training_summary.routes import list_routes
 
 RECIPE = """\
 name: corpus

@@ -12,9 +12,9 @@ from tokenmill import recipes
 from tokenmill.api.estimates import build_request, fit_recipe
 from tokenmill.api.tuning.converted import has_converted_chat_model
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.origins import config_at
 
 pytestmark = pytest.mark.not_quick

@@ -8,9 +8,9 @@ from tools.lib.alignment_jobs import ROWS, run_job, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import recipes
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig

@@ -8,7 +8,7 @@ import pytest
 from tokenmill import recipes
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.keys.short import expand_overrides
+from tokenmill.recipes.flags.short_keys import expand_overrides
 from tokenmill.run_folder.graph import lay_out
 
 RATE = "jobs.train.config.schedule.peak_learning_rate"

@@ -17,12 +17,12 @@ from tokenmill.config import yaml_values
 from tokenmill.data.formats.cells import format_cell
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.listing.file_formats import FILE_FORMATS, FORMAT_BY_EXTENSION
 from tokenmill.operations.report import collect
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.resources import NodeFacts
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline
+from tokenmill.run_folder.listing.file_formats import FILE_FORMATS, FORMAT_BY_EXTENSION
 
 pd = pytest.importorskip("pandas")
 

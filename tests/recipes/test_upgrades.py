@@ -11,7 +11,7 @@ from tokenmill.compat.unrecorded import editions
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.preparation import prepare_run
-from tokenmill.inputs.finder import HOME, use_input_home
+from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes import loading, upgrades
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.run_folder.graph import lay_out, write_run

@@ -11,12 +11,12 @@ import pytest
 from training_programs import task_for
 
 from tokenmill import recipes, storage
-from tokenmill.checkpoint.index import index_digest, step_folder
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import benchmark_names
 from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.run_folder.files.checkpoint_index import index_digest, step_folder
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.record.stored import record_choices

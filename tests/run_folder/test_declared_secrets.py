@@ -10,13 +10,13 @@ from typer.testing import CliRunner
 from tokenmill import cli, recipes
 from tokenmill.api.notifications import _check_webhook_files
 from tokenmill.api.placement import PlacementOptions, save_placement
+from tokenmill.cli.dashboard.catalog import RunCatalog
+from tokenmill.cli.dashboard.query import Query
+from tokenmill.cli.dashboard.views.frame import render_view
 from tokenmill.cli.serve import _key_of
 from tokenmill.errors import ConfigError
 from tokenmill.operations import notify
 from tokenmill.run_folder.secrets.declared import build_redactor, describe_webhooks
-from tokenmill.ui.catalog import RunCatalog
-from tokenmill.ui.query import Query
-from tokenmill.ui.views.frame import render_view
 
 SUPPORT = Path(__file__).parents[1] / "support"
 HOOK = "http://127.0.0.1:1/hooks/sesame0123456789"

@@ -131,7 +131,7 @@ def test_resume_keeps_common_crawl_mirror_of_the_run_until_another_is_configured
     run = tmp_path / "run"
     web.fault = lambda path, first: Reply(403) if "001" in path and run.exists() else None
     assert read(f"commoncrawl://{DUMP}", run).exit_code == 1
-    monkeypatch.setattr("tokenmill.listing.crawl._MIRROR", f"{web.url}/default")
+    monkeypatch.setattr("tokenmill.run_folder.listing.crawl._MIRROR", f"{web.url}/default")
     monkeypatch.delitem(fsspec.config.conf, "commoncrawl")
     web.requests.clear()
     assert invoke("resume", run).exit_code == 1

@@ -12,10 +12,10 @@ from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import ConfigError, InputError, StorageError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Shard, Sharding
 from tokenmill.run_folder.jobs.plan import cut, dump_plan, load_header, load_plan, make_plan
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.input_files import InputFile
 
 FILES = {
     "text": [InputFile(url=f"/x/{n}.jsonl", name=f"{n}.jsonl", num_bytes=100) for n in range(3)],

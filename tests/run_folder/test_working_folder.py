@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 
 from tokenmill import storage
+from tokenmill.base.jit import folders
 from tokenmill.errors import NetworkError
 from tokenmill.mapping.script_output import ScriptOutput
-from tokenmill.native import folders
 from tokenmill.run_folder.files import logs, working_folder
 from tokenmill.run_folder.files.logs import RunLog, read_log, upload_closed_logs, uploading_logs
 from tokenmill.run_folder.files.working_folder import clean_working_folders, staging_folder

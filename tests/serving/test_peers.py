@@ -10,11 +10,11 @@ from small_service import make_service
 from tools.lib.served_app import served_app
 
 from tokenmill.cli import serve
+from tokenmill.cli.dashboard import access
+from tokenmill.cli.dashboard.app import make_app as make_ui
 from tokenmill.errors import ConfigError
 from tokenmill.serving import peers
 from tokenmill.serving.app import check_address, make_app
-from tokenmill.ui import access
-from tokenmill.ui.app import make_app as make_ui
 
 pytestmark = pytest.mark.skipif(not peers.can_identify_peers(), reason="only Linux lists sockets' owners")
 

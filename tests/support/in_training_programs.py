@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from trained import TEXTS, TrainedModel, pieces_of
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.evaluation.in_training import InTrainingConfig, run
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.jobs.job import Piece, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -13,7 +13,7 @@ from tools.lib.nccl_semantics import nccl_semantics
 from tools.lib.runs import wait_until
 
 from tokenmill.alignment import weights
-from tokenmill.checkpoint import tensor_files
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel import collectives
 from tokenmill.training.checkpointing import checkpointer
 

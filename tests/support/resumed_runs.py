@@ -11,8 +11,8 @@ from tools.lib.alignment_jobs import ROWS, VOWELS, write_model, write_rows
 from typer.testing import CliRunner
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder import holds
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import ShardWriter

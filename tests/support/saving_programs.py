@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint import tensor_files
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement

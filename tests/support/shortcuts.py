@@ -20,7 +20,7 @@ def pytest_configure(config):
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     # Every child that compiles a kernel would build Numba's own functions again, and copy a large heap.
-    patch.setattr("tokenmill.native.compiling.system", types.SimpleNamespace(CAN_FORK=False))
+    patch.setattr("tokenmill.base.jit.compiling.system", types.SimpleNamespace(CAN_FORK=False))
     read_options_once()
 
 

@@ -9,7 +9,6 @@ from unittest import mock
 import torch
 from tools.lib.tasks import new_task
 
-from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, Score
@@ -20,6 +19,7 @@ from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.checking.fast_paths import is_on, job_scope, off_now
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.kernels.paged_flash import paged_attention
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import World
 

@@ -2,7 +2,7 @@
 
 import random
 
-from tokenmill.sample_data.warc import Page, pack
+from tokenmill.recipes.sample_data.warc import Page, pack
 
 NOUNS = "river town harbour garden letter winter piano boat candle hedge lake train window bridge market"
 VERBS = "follows passes hides reaches shelters faces warms crosses"

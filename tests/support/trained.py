@@ -5,7 +5,7 @@ from pathlib import Path
 
 import torch
 
-from tokenmill.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
+from tokenmill.models.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -7,7 +7,7 @@ from typing import Any
 from tools.lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
-from tokenmill.checkpoint import tensor_files
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder

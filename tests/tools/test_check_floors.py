@@ -73,7 +73,7 @@ BREACHES = {
         "config.py:2: up",
     ),
     "up, from a module with a layer of its own": (
-        {"checkpoint/index.py": "import tokenmill.checkpoint.tensor_files\n"},
+        {"checkpoint/index.py": "import tokenmill.models.checkpoint.tensor_files\n"},
         "checkpoint/index.py:1: up",
     ),
     "cycle": (

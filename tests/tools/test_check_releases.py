@@ -65,20 +65,20 @@ def test_release_comparison_tolerates_only_rounding_and_added_keys():
 @pytest.mark.parametrize(
     ("page", "text", "is_named"),
     [
-        ("reference/api.md", "| `tokenmill.html.units` | `new` |", True),
+        ("reference/api.md", "| `tokenmill.run_folder.reporting.units` | `new` |", True),
         ("reference/api.md", "```python\ntokenmill.html.units.new()\n```", True),
-        ("reference/api.md", "`tokenmill.html.units` is new, and has `newer`", False),
-        ("reference/api.md", "`new` of `tokenmill.html`", False),
-        ("reference/blocks.md", f"`tokenmill.html.units.new`\n\n{GENERATED_NOTICE}\n", False),
+        ("reference/api.md", "`tokenmill.run_folder.reporting.units` is new, and has `newer`", False),
+        ("reference/api.md", "`new` of `tokenmill.run_folder.reporting`", False),
+        ("reference/blocks.md", f"`tokenmill.run_folder.reporting.units.new`\n\n{GENERATED_NOTICE}\n", False),
     ],
 )
 def test_new_public_name_must_be_documented_but_moved_name_need_not(tmp_path, page, text, is_named):
     (tmp_path / "src/tokenmill/html").mkdir(parents=True)
-    (tmp_path / "src/tokenmill/html/units.py").write_text("__all__ = ['old', 'new']")
+    (tmp_path / "src/tokenmill/run_folder/reporting/units.py").write_text("__all__ = ['old', 'new']")
     (tmp_path / "docs/reference").mkdir(parents=True)
     (tmp_path / "docs" / page).write_text(text)
     found = find_undocumented(tmp_path, {"tokenmill/executors/units.py": "__all__ = ['old']"})
-    assert found == ([] if is_named else ["tokenmill.html.units.new"])
+    assert found == ([] if is_named else ["tokenmill.run_folder.reporting.units.new"])
 
 
 def make_result(value, code=0):

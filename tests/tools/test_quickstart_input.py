@@ -14,16 +14,16 @@ from tools.lib.quickstart_input import obtain
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
-from tokenmill.sample_data.archives import FEW_ITEMS, PageSource, load_sources, small
-from tokenmill.sample_data.items import _items
-from tokenmill.sample_data.pages import _members
+from tokenmill.recipes.sample_data.archives import FEW_ITEMS, PageSource, load_sources, small
+from tokenmill.recipes.sample_data.items import _items
+from tokenmill.recipes.sample_data.pages import _members
 
 TABLE = Path(__file__).parents[2] / "configs" / "data" / "quickstart_sources.yaml"
 
 
 @pytest.fixture
 def archives():
-    return importlib.import_module("tokenmill.sample_data.archives")
+    return importlib.import_module("tokenmill.recipes.sample_data.archives")
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def inputs():
 
 @pytest.fixture
 def warc():
-    return importlib.import_module("tokenmill.sample_data.warc")
+    return importlib.import_module("tokenmill.recipes.sample_data.warc")
 
 
 def page(warc, name, html=b"<p>text</p>"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tokenmill.html.page import page_section, whole_page
+from tokenmill.run_folder.reporting.page import page_section, whole_page
 
 PAGE = whole_page(
     "report",

@@ -7,8 +7,8 @@ import pytest
 import torch
 from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, write_model, write_rows
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig

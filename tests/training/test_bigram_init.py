@@ -11,8 +11,8 @@ from tools.lib.tasks import new_task
 from training_programs import MODEL, VOCAB_SIZE, changed
 from training_runs import files, metrics, one, plots, two
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.training.bigram_init import Bigrams, fit_bigrams

@@ -14,19 +14,19 @@ from training_runs import one, plots
 from typer.testing import CliRunner
 
 from tokenmill import recipes
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.cli import app
 from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.config.values import build, plain
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.recipes.begun import keep_trainings
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.hardware import Hardware

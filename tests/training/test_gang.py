@@ -11,9 +11,9 @@ import torch
 from training_programs import changed, task_for
 from training_runs import Inputs, files, metrics, one, steps
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, GangError
 from tokenmill.executors.stop import Stop
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.training import training_loop

@@ -19,15 +19,15 @@ from training_programs import MODEL, changed, one_world
 from training_runs import metrics, one, two
 
 import tokenmill
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.config import allowed_code
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.inference.loading import folder_of
-from tokenmill.inputs.named_files import load_hardware
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.mtp_weights import with_mtp
 from tokenmill.models.transformer import Transformer

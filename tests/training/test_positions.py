@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tokenmill.checkpoint.index import State
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.mixture import Mixture
 from tokenmill.training.samples.positions import (
     SOURCE_OFFSETS,

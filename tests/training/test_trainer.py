@@ -12,9 +12,9 @@ import torch
 from training_programs import CONFIG, MODEL, changed, task_for, write_tokens
 from training_runs import Inputs, files, metrics, one, plots, steps, two
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.gangs.ending import errors_recorded_by
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.checkpointer import Checkpointer
 from tokenmill.training.optimization.mup import mup_rules

@@ -12,8 +12,8 @@ from training_programs import MODEL, changed, train_on_s3, write_tokens
 from training_runs import Inputs, metrics, one
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import index_digest
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.checkpoint_index import index_digest
 from tokenmill.tokens import block_packing
 from tokenmill.tokens.shards import open_shards
 

@@ -28,11 +28,11 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import folder_of, load_model, lone_world
+from tokenmill.models.checkpoint import tensor_files
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 BATCH_SIZE = 8

@@ -27,7 +27,6 @@ from tools.bench.learning.texts import Shards, shards_of
 from tools.lib.program import Row, machine, new_parser, new_row, report, timed_row, work_folder
 from tools.lib.tasks import port
 
-from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
@@ -35,6 +34,7 @@ from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.speculative.drafts import ModelDraft
 from tokenmill.inference.speculative.mtp import MtpDraft, load_mtp_draft
 from tokenmill.inference.stored_weights import load_mtp_layers, whole_tensors
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.devices import cpu_has_bfloat16

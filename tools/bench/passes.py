@@ -23,14 +23,14 @@ from tools.lib.program import Row, new_parser, report, timed_row, work_folder
 from tools.lib.runs import job_spec, print_versions
 
 from tokenmill.api.removal import decoding
+from tokenmill.api.training_summary.facts import SummaryRequest, collect_facts
+from tokenmill.api.training_summary.samples import SourceReading
 from tokenmill.data.inspect.run_search import RunSearch
 from tokenmill.data.removal import earlier, scan, staging
 from tokenmill.data.removal.excerpts import describe_traces
 from tokenmill.data.removal.request import Request
 from tokenmill.operations.passes.steps import Step, StepItem, StepLoad, StepRunner
 from tokenmill.operations.verify import verify
-from tokenmill.training_summary.facts import SummaryRequest, collect_facts
-from tokenmill.training_summary.samples import SourceReading
 
 MAX_RATIO = 3.0
 """The margin of the time limits that follow from a workload."""

@@ -18,8 +18,8 @@ import yaml
 from tools.lib.program import ROOT, Row, new_parser, new_row, report
 from tools.lib.reference.typos import SHIPPED, misspell
 
+from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.config.yaml_values import load_yaml
-from tokenmill.editing.schemas import with_schema_line
 
 SETTINGS = {"yaml": {"schemaStore": {"enable": False}, "validate": True, "hover": True, "completion": True}}
 WITH_TYPOS = ("configs/recipes/quickstart.yaml", "slurm/example_pyxis.yaml")

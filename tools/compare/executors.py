@@ -21,8 +21,8 @@ from tools.lib.program import ROOT, TOKENMILL, Row, new_parser, new_row, report,
 from tools.lib.quickstart_input import Prepared, prepare
 from tools.lib.runs import identical_row, manifest_checksums, print_versions
 
+from tokenmill.recipes.sample_data.archives import load_sources
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.sample_data.archives import load_sources
 
 MPI_RANKS = 4
 """Ranks of the mpi executor: more than two, so that several ask rank 0 at once."""

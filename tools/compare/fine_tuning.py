@@ -24,7 +24,7 @@ from tools.lib.alignment_jobs import write_rows
 from tools.lib.program import ROOT, Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import run_cli
 
-from tokenmill.checkpoint.tensor_files import open_folder
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 

@@ -25,8 +25,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters import code_origin
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.data.source_files.licence_scope import FolderLicences, find_file_licence
-from tokenmill.listing.locations import files_of_paths
 from tokenmill.run_folder.jobs.plan import cut
+from tokenmill.run_folder.listing.locations import files_of_paths
 
 GROUPS = {
     **dict.fromkeys(("Non-Commercial", "Source-available", "Free Restricted"), "restricted"),

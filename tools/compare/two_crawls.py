@@ -19,8 +19,8 @@ from tools.lib.program import Row, new_parser, new_row, report, shared_data, wor
 from tools.lib.runs import manifest_checksums, print_versions, run_cli
 
 import tokenmill
+from tokenmill.recipes.sample_data.warc import Page, write_file
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.sample_data.warc import Page, write_file
 
 
 def write_crawls(data: Path, work: Path) -> None:

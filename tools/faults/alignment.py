@@ -25,7 +25,7 @@ from tools.lib.cluster import Cluster, node_of, running_cluster
 from tools.lib.program import TOKENMILL, Row, new_row, report, work_folder
 from tools.lib.runs import Process, driver_environment, slurm_options, wait_until
 
-from tokenmill.checkpoint.tensor_files import Checkpoint, open_folder, open_pieces
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, open_folder, open_pieces
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
@@ -33,7 +33,7 @@ STAGES = {
     "sampling": ("tokenmill.inference.generation.batching.Batcher.step", 20),
     "scoring": ("tokenmill.alignment.reinforcement.rewards.Rewards.__call__", 2),
     "learning": ("tokenmill.training.optimization.optimizer.AdamW.step", 3),
-    "saving": ("tokenmill.checkpoint.tensor_files.write_shard", 2),
+    "saving": ("tokenmill.models.checkpoint.tensor_files.write_shard", 2),
     "handing over": ("tokenmill.alignment.loop.write_model", 1),
 }
 """Stage -> one of its functions, and the number of calls after which an attempt is killed."""

@@ -28,7 +28,7 @@ from tools.lib.fuzzing.checks import are_bounds_checked, find_failures, input_of
 from tools.lib.fuzzing.generators import Target
 from tools.lib.program import Row, format_row, new_row, report, work_folder
 
-from tokenmill.native import compiling
+from tokenmill.base.jit import compiling
 
 TARGETS = {
     "html": ("documents", 20_000, 1000),

@@ -31,9 +31,9 @@ from tools.lib.s3_proxy import Faults, Proxy
 from tools.lib.s3_servers import PROGRAMS, environment, serve
 
 from tokenmill import storage
+from tokenmill.recipes.sample_data.archives import load_sources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.sample_data.archives import load_sources
 
 MAX_REQUESTS = 1.3
 """Requests amid faults over requests without."""

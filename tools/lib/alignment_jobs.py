@@ -12,9 +12,9 @@ import torch
 from safetensors.torch import save_file
 from tools.lib.tasks import piece_of
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.config import values
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -10,8 +10,8 @@ import tokenizers
 import torch
 from typer.testing import CliRunner
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -68,7 +68,7 @@ def quickstart_pages(cache: Path) -> Path:
     """Folder of the quickstart's WARC files."""
     from tools.lib.quickstart_input import prepare
 
-    from tokenmill.sample_data.archives import load_sources
+    from tokenmill.recipes.sample_data.archives import load_sources
 
     return Path(prepare(load_sources(), cache.parent, None).crawl[0])
 

@@ -8,7 +8,7 @@ __all__: list[str] = []
 _EARLIER_NAMES = {
     "tokenmill.config.values": "tokenmill.values",
     "tokenmill.config.yaml_values": "tokenmill.config",
-    "tokenmill.checkpoint.tensor_files": "tokenmill.checkpoint",
+    "tokenmill.models.checkpoint.tensor_files": "tokenmill.models.checkpoint",
 }
 """Only the modules that bench/gpu_step and compare/verdicts need."""
 

@@ -18,10 +18,10 @@ import torch
 from tools.lib.tasks import piece_of
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import Box, State, write_index, write_shard
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
+from tokenmill.models.checkpoint.tensor_files import Box, State, write_index, write_shard
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files

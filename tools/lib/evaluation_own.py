@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.evaluation import metrics
 from tokenmill.evaluation.answer_records import score_problems
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
@@ -24,6 +23,7 @@ from tokenmill.evaluation.scoring import score_items
 from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, threads
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.tokens.files import read_companions
 from tokenmill.tokens.tokenizer import Tokenizer
 

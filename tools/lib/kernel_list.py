@@ -1,12 +1,12 @@
-"""Lists the jobs and the kernels that ``native/signatures.txt`` must cover."""
+"""Lists the jobs and the kernels that ``base/jit/signatures.txt`` must cover."""
 
 import importlib
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tokenmill import recipes
-from tokenmill.native.dependencies import Description, digest_kernel
-from tokenmill.native.folders import PACKAGE
+from tokenmill.base.jit.dependencies import Description, digest_kernel
+from tokenmill.base.jit.folders import PACKAGE
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
 FIRST_RECIPES = ("web", "quality-classifier")

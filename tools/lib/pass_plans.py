@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from tokenmill.api.removal import decoding
+from tokenmill.api.training_summary import steps
 from tokenmill.data.removal import earlier, scan, staging
 from tokenmill.operations.passes.steps import StepLoad, plan_jobs
 from tokenmill.operations.verify import run_checksums
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.training_summary import steps
 
 _RECORD_BYTES = 30_000
 """Of the commit record, the attempt's record and the log of one shard, with their samples."""

@@ -3,8 +3,8 @@
 package index ──obtain──> archives ──> pages ──pack──> pages-*.warc.gz   (or the user's own path)
                               └──> items.jsonl, lid.176.ftz
 
-``tokenmill.sample_data`` makes pages and items, as for ``sample://pages`` and ``sample://items``. This module
-adds what the options --full, --input and --cache need.
+``tokenmill.recipes.sample_data`` makes pages and items, as for ``sample://pages`` and ``sample://items``.
+This module adds what the options --full, --input and --cache need.
 """
 
 import glob
@@ -25,11 +25,11 @@ from tools.lib.quickstart_progress import Stage
 
 from tokenmill.data.classifiers.package_index import FIX, Archive
 from tokenmill.errors import InputError, StorageError
-from tokenmill.listing.samples import fill_once
-from tokenmill.sample_data.archives import ModelSource, Sources, download_all
-from tokenmill.sample_data.items import write_items
-from tokenmill.sample_data.pages import HTML_SUFFIXES, MAX_PAGE_BYTES, NUM_FILES, write_pages
-from tokenmill.sample_data.warc import Page, pack
+from tokenmill.recipes.sample_data.archives import ModelSource, Sources, download_all
+from tokenmill.recipes.sample_data.items import write_items
+from tokenmill.recipes.sample_data.pages import HTML_SUFFIXES, MAX_PAGE_BYTES, NUM_FILES, write_pages
+from tokenmill.recipes.sample_data.warc import Page, pack
+from tokenmill.run_folder.listing.samples import fill_once
 
 FREE_BYTES = 1_500_000_000
 """Free space that the download and the run need, in bytes."""

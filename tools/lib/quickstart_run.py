@@ -13,11 +13,11 @@ from tools.lib import quickstart_child
 from tools.lib.quickstart_input import Prepared, prepare
 
 from tokenmill import storage
+from tokenmill.base.jit.ahead import compile_ahead
 from tokenmill.config import yaml_values
 from tokenmill.errors import TokenmillError
-from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.results import print_results
-from tokenmill.sample_data.archives import load_sources, small
+from tokenmill.recipes.sample_data.archives import load_sources, small
 
 RECIPE = "configs/recipes/quickstart.yaml"
 SOURCES = "configs/data/quickstart_sources.yaml"

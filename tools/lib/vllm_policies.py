@@ -6,9 +6,9 @@ from pathlib import Path
 
 import torch
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
 from tokenmill.inference.vllm_server import SampledTokens, TokenRequest
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

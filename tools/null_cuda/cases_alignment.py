@@ -38,9 +38,9 @@ from tokenmill.alignment.saver import Saver
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import SCORE, Role
 from tokenmill.api.estimates import check_estimates, fit_recipe
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.layers.mamba import MambaConfig

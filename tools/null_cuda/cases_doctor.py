@@ -28,8 +28,8 @@ from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.rank import check_job
 from tokenmill.doctor.workloads import layouts, small_model
 from tokenmill.executors.gangs.flight_recorder import request_flight_record, start_flight_recorder
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import FileStore, World, all_reduce
 from tokenmill.parallel.mesh import Mesh

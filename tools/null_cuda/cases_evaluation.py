@@ -16,7 +16,6 @@ from tools.null_cuda.one_rank import world_of
 from tools.null_cuda.replay import replay_rows
 
 from tokenmill import recipes
-from tokenmill.checkpoint.tensor_files import Box, State, write_index, write_shard
 from tokenmill.config import values
 from tokenmill.config.values import plain
 from tokenmill.evaluation import runner
@@ -28,6 +27,7 @@ from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.stored_weights import load_part
+from tokenmill.models.checkpoint.tensor_files import Box, State, write_index, write_shard
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset

@@ -24,7 +24,7 @@ from tokenmill import recipes
 from tokenmill.config import values
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import NoTracker
+from tokenmill.run_folder.reporting.telemetry import NoTracker
 from tokenmill.training import training_loop
 from tokenmill.training.trainer_config import TrainerConfig
 

@@ -23,8 +23,6 @@ from tools.null_cuda.device import counting, triton_launches
 from tools.null_cuda.one_rank import source, world_of
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.inference.batch import job as batch
@@ -38,6 +36,8 @@ from tokenmill.inference.quantization import gptq
 from tokenmill.inference.speculative import medusa_training
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.kernels.packed_products import KINDS, pack, product, unpacked
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.huggingface.convert import hf_files, shapes_of
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -15,8 +15,8 @@ import torch
 from tools.null_cuda.device import STUB
 from torch import distributed
 
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import plain
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.parallel.collectives import Group, World

@@ -13,8 +13,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import IdentityError
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.convert import exact_names_of, fold_mup_factors, shapes_of
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Fingerprint, Tuning

@@ -12,8 +12,8 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME
 from tokenmill.alignment.new_tokens import TOKENS_NAME
-from tokenmill.html.markdown import escape_markdown
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.reporting.markdown import escape_markdown
 from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing import model_card
 

@@ -13,17 +13,17 @@ from tokenmill.alignment.adapters import CONFIG_NAME, WEIGHTS_NAME, build_adapte
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.new_tokens import TOKENS_NAME
 from tokenmill.alignment.stages import add_history
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import TUNING_KEY, has_index
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config import values
 from tokenmill.errors import InputError
+from tokenmill.executors.references.adapter_names import TUNING_NAME
 from tokenmill.inference.merged_checkpoints import has_adapter, open_base
-from tokenmill.inputs.adapter_names import TUNING_NAME
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.parallel.devices import dtype_name
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY, has_index
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
 from tokenmill.tokens.special import parse_companion

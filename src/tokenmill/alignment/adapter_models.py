@@ -13,14 +13,14 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.alignment.adapters import AdapterMergeConfig, MergedModel, find_files, merge_adapter
 from tokenmill.alignment.prepare import write_tokenizer
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import IdentityError
+from tokenmill.executors.references.adapter_names import ADAPTER_CONFIG, find_base
+from tokenmill.executors.references.other_runs import merge_command
+from tokenmill.executors.references.queued_models import refuse_replaced_models
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import LoadedModel, load_tensors
 from tokenmill.inference.resolving import ResolvedModel, resolve_model, tokenizer_of
-from tokenmill.inputs.adapter_names import ADAPTER_CONFIG, find_base
-from tokenmill.inputs.other_runs import merge_command
-from tokenmill.inputs.queued_models import refuse_replaced_models
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.stored import find_model
 from tokenmill.parallel.collectives import World

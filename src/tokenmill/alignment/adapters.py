@@ -56,14 +56,13 @@ from tokenmill.alignment.new_tokens import (
 from tokenmill.alignment.prepare import write_tokenizer
 from tokenmill.alignment.stages import UNRECORDED, describe_merge
 from tokenmill.alignment.weights import write_weights
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.config.values import added, unknown
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.inputs.adapter_names import TUNING_NAME
+from tokenmill.executors.references.adapter_names import TUNING_NAME
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.carried import list_optional_parts
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.models.huggingface.convert import (
     MULTIMODAL_KEY,
     assemble_parameters,
@@ -83,6 +82,7 @@ from tokenmill.models.tuning import Tuning
 from tokenmill.models.whole.encoders import with_encoders
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.defaults import PromptDefaults

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
-from tokenmill.checkpoint.index import NUM_KEPT_CHECKPOINTS
 from tokenmill.config.user_functions import load_function
 from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
@@ -25,6 +24,7 @@ from tokenmill.executors.planning.shrinking import (
     NUM_SMOKE_STEPS,
     lower_limit,
 )
+from tokenmill.run_folder.files.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.training.mtp_options import MTP_WEIGHT, check_mtp_weight
 from tokenmill.training.option_effects import execution, fixed, learning, measurement

@@ -36,18 +36,18 @@ from tokenmill.alignment.verdict.summary import (
     report_verdict,
 )
 from tokenmill.alignment.weights import merged_weights, owned, write_weights
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import TUNING_KEY
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import record_error
 from tokenmill.inference.trained_prompt import warn_of_missing_tools
 from tokenmill.models.carried import omits_unused
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import is_multimodal_decoder
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.chat.messages import Chat

@@ -19,10 +19,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.lora_factors import add_product
 from tokenmill.models.transformer import Transformer

@@ -21,10 +21,10 @@ from torch.nn import functional
 from tokenmill.alignment.configs import LoraConfig
 from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.alignment.lora_targets import EXPERT_MATRICES, is_quantized
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.kernels.grouped_mm import grouped_mm
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.matmuls.wide import wide_linear
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.experts import Experts, Router
 from tokenmill.models.transformer import Transformer
 

@@ -37,7 +37,6 @@ from tokenmill.alignment.microbatches import (
 )
 from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBATCH_TOKENS
 from tokenmill.alignment.weights import Role, load_chunk
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.gpu.first_step import EngineCheck
@@ -45,6 +44,7 @@ from tokenmill.kernels.attention import Spans
 from tokenmill.kernels.checking.fast_paths import is_off
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

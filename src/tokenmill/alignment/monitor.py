@@ -15,11 +15,11 @@ from tokenmill.alignment.session import Session
 from tokenmill.config.values import plain
 from tokenmill.errors import FormatError
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
-from tokenmill.html.units import counted
 from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
 from tokenmill.operations.curves.labels import METHOD_LABELS, TASK_PREFIX, TERM_PREFIX
 from tokenmill.operations.results import TASKS_TITLE
-from tokenmill.telemetry import finite
+from tokenmill.run_folder.reporting.telemetry import finite
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.training.monitoring.metrics import peak_memory_bytes
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.step_clock import TimeLeft

@@ -13,8 +13,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError, FormatError, IdentityError
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.tokens.new_tokens import NewTokens, add_tokens, show_tokens
 from tokenmill.tokens.special import GENERATION_NAME, TEMPLATE_NAME

@@ -29,11 +29,11 @@ from tokenmill.alignment.verdict.scores import (
     number_questions,
 )
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint.index import SCHEDULE_COUNTER, State
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import takes_gpu_paths
+from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.training.parallel_model import evaluation_mode
 
 __all__: list[str] = []

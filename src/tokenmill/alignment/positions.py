@@ -16,8 +16,8 @@ from typing import Any
 
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import cut_batches
-from tokenmill.checkpoint.index import State
 from tokenmill.config.values import plain
+from tokenmill.run_folder.files.checkpoint_index import State
 
 __all__: list[str] = []
 

@@ -43,13 +43,13 @@ from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.errors import InputError
-from tokenmill.html.units import counted, percent
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.reporting.units import counted, percent
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.row_formats import has_column
 from tokenmill.tokens.special import TOKENIZER_NAME

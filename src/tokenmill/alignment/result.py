@@ -21,7 +21,7 @@ from torch import Tensor
 from tokenmill.alignment.lora import FrozenMatrix
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import owned
-from tokenmill.checkpoint.tensor_files import Box
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.lora_factors import find_factor_names
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer

@@ -26,12 +26,11 @@ from tokenmill.alignment.onednn import suits_onednn, use_onednn
 from tokenmill.alignment.planning.fit import Fit, choose, refusal, setup_of
 from tokenmill.alignment.planning.memory import Setup
 from tokenmill.alignment.weights import SCORE, Role
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY, State
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox_warnings import report_isolations
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.continued import describe_new_mtp
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.transformer_config import TransformerConfig
@@ -40,6 +39,7 @@ from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, State
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.tokens.chat.begun import asks_for_date, with_run_date
 from tokenmill.tokens.files import load_tokenizer

@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.alignment.adapter_base import Likeness
-from tokenmill.checkpoint.index import State
 from tokenmill.models.tuning import Tuning, TuningStage
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
 __all__: list[str] = []

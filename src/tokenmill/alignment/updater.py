@@ -11,8 +11,8 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY
 from tokenmill.errors import TrainingError
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.masters import load_masters
 from tokenmill.training.checkpointing.saving import LocalTensor, local_tensors

@@ -22,8 +22,8 @@ from tokenmill.alignment.lora_experts import (
     replace_parameter,
 )
 from tokenmill.alignment.lora_targets import is_adapted
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects

@@ -185,7 +185,7 @@ def _refuse_stale_modules(request: RunRequest) -> None:
     """Refuse new jobs that this process would run with an outdated import of a user's module.
 
     Their results would be recorded as those of the edited file. For jobs that the run already has,
-    ``inputs.edits`` decides.
+    ``references.edits`` decides.
     """
     nodes = lay_out(request.recipe, request.run_url)
     new_jobs = [job for job in request.jobs if not is_job(nodes[job.name].folder.url)]

@@ -17,8 +17,8 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
-from tokenmill.inputs.shell_paths import expand_local_path
-from tokenmill.listing.cache import cached_listings
+from tokenmill.executors.references.shell_paths import expand_local_path
+from tokenmill.run_folder.listing.cache import cached_listings
 from tokenmill.run_folder.secrets.streams import filtered_streams
 
 __all__: list[str] = []

@@ -14,7 +14,7 @@ from tokenmill.data import readers
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import WholeInput
 from tokenmill.errors import FixScope, FormatError, InputError
-from tokenmill.inputs.finder import InputFinder
+from tokenmill.executors.references.finder import InputFinder
 from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Piece, Recipe, Tolerance

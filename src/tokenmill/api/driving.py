@@ -94,11 +94,16 @@ from tokenmill.executors.control.trust import confirm_run, is_at_terminal
 from tokenmill.executors.frozen.snapshot import read_frozen
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
+from tokenmill.executors.references.edits import (
+    EditOptions,
+    follow_edits,
+    refuse_costly_restart,
+    with_recorded_edits,
+)
 from tokenmill.executors.refusals import RunCheck
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites import fabric_settings
 from tokenmill.executors.waiting.episodes import list_episodes
-from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart, with_recorded_edits
 from tokenmill.operations import report as reports
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.lost_documents import find_loss

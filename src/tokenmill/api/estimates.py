@@ -17,7 +17,6 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.hardware import choose_hardware, with_run_hardware
 from tokenmill.api.options import print_warning
-from tokenmill.checkpoint.index import list_steps
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
@@ -41,9 +40,10 @@ from tokenmill.operations.planning.needs import estimate_needs
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.custom_layers import check_stored_layers
 from tokenmill.recipes.draft import is_shipped
-from tokenmill.recipes.keys.written import find_origin, is_overridden
+from tokenmill.recipes.flags.written import find_origin, is_overridden
 from tokenmill.recipes.loading import read_draft
 from tokenmill.recipes.role_checks import check_job, estimate_import, estimate_job, is_planned
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out, source_of
 from tokenmill.run_folder.jobs.hardware import Hardware

@@ -15,6 +15,7 @@ from tokenmill import storage
 from tokenmill.api.evaluation_results import list_ranked_files, read_ranked_results, read_records
 from tokenmill.api.options import print_warning
 from tokenmill.api.output_file import check_table_file
+from tokenmill.base.extras import optional
 from tokenmill.data.flat_tables.batches import group_rows
 from tokenmill.data.flat_tables.survey import TableSurvey
 from tokenmill.data.flat_tables.writing import find_format, write_rows
@@ -22,7 +23,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.item_table import ScoredItem, collect_items, list_rows
 from tokenmill.evaluation.analysis.source_rows import join_source_rows
 from tokenmill.evaluation.tasks.own_files import list_pieces
-from tokenmill.native import optional
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.output_files import ITEMS, prepare_replacing, refuse_other_data

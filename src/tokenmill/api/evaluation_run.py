@@ -26,13 +26,13 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.config.yaml_values import Override, Place, Values, parse_overrides, parse_yaml, unknown
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.machine_gpus import visible_gpus
+from tokenmill.executors.references.checkpoint_names import ALL, expand_all, open_history, parse_step_name
+from tokenmill.executors.references.model_names import hub_name
+from tokenmill.executors.references.other_runs import results_of
+from tokenmill.executors.references.run_results import ends_in_imported_tokenizer, find_tokenizer
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
-from tokenmill.inputs.checkpoint_names import ALL, expand_all, open_history, parse_step_name
-from tokenmill.inputs.model_names import hub_name
-from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.run_results import ends_in_imported_tokenizer, find_tokenizer
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
 from tokenmill.recipes.upgrades import load_evaluation

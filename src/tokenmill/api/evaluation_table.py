@@ -18,7 +18,7 @@ from tokenmill.errors import IdentityError
 from tokenmill.evaluation.analysis import confusions, score_table, scorecard
 from tokenmill.evaluation.analysis.comparison import Comparison, read_comparison
 from tokenmill.evaluation.analysis.leaderboard import COMPARISON_FILE, shorten_title
-from tokenmill.inputs.weights_origin import WeightsOrigin
+from tokenmill.executors.references.weights_origin import WeightsOrigin
 from tokenmill.operations.tables import format_table, print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder

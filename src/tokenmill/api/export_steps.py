@@ -23,15 +23,15 @@ from tokenmill.api.used_weights import print_origin
 from tokenmill.config import yaml_values
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, IdentityError, InputError
-from tokenmill.html.units import rough_duration
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.history import parse_saved_step
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting.telemetry import ProgressMeter
+from tokenmill.run_folder.reporting.units import rough_duration
 from tokenmill.storage.temporary import temporary_folder
-from tokenmill.telemetry import ProgressMeter
 from tokenmill.tokens.special import TOKENIZER_NAME
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
@@ -425,8 +425,8 @@ def _convert(
     An adapter is first merged into its base model. An external model is read in place, through a temporary
     index.
     """
-    from tokenmill.checkpoint import tensor_files
     from tokenmill.inference.quantization.kept_answers import describe_kept_answers
+    from tokenmill.models.checkpoint import tensor_files
     from tokenmill.models.gguf.k_quants import K_QUANTS
     from tokenmill.models.gguf.writer import PACKED
     from tokenmill.training.checkpointing.exporting import export_model

@@ -24,12 +24,12 @@ from tokenmill.executors.sites.conflicts import find_unlimited_memory, refuse_ov
 from tokenmill.executors.sites.flags import MEMORY
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.flags.allocation import FILL_FLAG
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.flags.resources import NodeFacts
+from tokenmill.recipes.flags.short_keys import preview_overrides
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.translation import translate_flags
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import read_mapping
-from tokenmill.recipes.keys.short import preview_overrides
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 

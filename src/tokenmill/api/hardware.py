@@ -24,11 +24,11 @@ from tokenmill.api.saved_command import read_command
 from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.executors.references.named_files import is_path, load_hardware, named_files
 from tokenmill.executors.sites.gpus import find_hardware_name
 from tokenmill.executors.sites.site import Site
-from tokenmill.inputs.named_files import is_path, load_hardware, named_files
-from tokenmill.recipes.keys.outline import read_mapping
-from tokenmill.recipes.keys.short import preview_overrides
+from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.hardware import (

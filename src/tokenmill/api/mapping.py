@@ -69,8 +69,8 @@ from tokenmill.mapping.surroundings import (
     read_surroundings,
 )
 from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.graph import refuse_foreign

@@ -16,6 +16,8 @@ import typer
 from tokenmill.api.options import AllowModulesOption, Output
 from tokenmill.api.used_weights import print_origin
 from tokenmill.base import system
+from tokenmill.base.jit.activity import COMPILING, on_activity, report_activity
+from tokenmill.base.jit.compiling import on_first_compile
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError
 from tokenmill.inference.api.sampling_defaults import SamplingDefaults
@@ -23,8 +25,6 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.detokenise import stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
 from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
-from tokenmill.native.activity import COMPILING, on_activity, report_activity
-from tokenmill.native.compiling import on_first_compile
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 

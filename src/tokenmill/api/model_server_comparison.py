@@ -9,6 +9,7 @@ from tokenmill.base.environment import variable
 from tokenmill.config import yaml_values
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.control.trust import confirm_run
+from tokenmill.executors.references.edits import EditOptions
 from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.served_model import (
@@ -17,7 +18,6 @@ from tokenmill.inference.endpoint.served_model import (
     read_served_model,
     replace_served_model,
 )
-from tokenmill.inputs.edits import EditOptions
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe

@@ -14,7 +14,7 @@ gets the next ``endpoint.revision``, and so a new folder. The earlier results st
 
 from collections.abc import Callable, Mapping
 
-from tokenmill.inputs.edits import EditOptions
+from tokenmill.executors.references.edits import EditOptions
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 

@@ -15,9 +15,9 @@ from rich.table import Table
 from rich.text import Text
 
 from tokenmill.errors import TokenmillError
-from tokenmill.html import markup
 from tokenmill.operations.results import SCORE_TITLES
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting import markup
 
 __all__: list[str] = []
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill.base.system import is_main_thread
-from tokenmill.html.units import escape_controls
+from tokenmill.run_folder.reporting.units import escape_controls
 from tokenmill.run_folder.secrets.streams import data_stream, filtered_streams, unfiltered
 from tokenmill.smoke.report import SmokeReport
 

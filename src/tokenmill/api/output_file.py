@@ -31,9 +31,9 @@ from tokenmill.data.formats.column_types import FIXED
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import has_rows, read_column_names
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
+from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.output_files import (
     DOCUMENTS,
     prepare_replacing,

@@ -35,13 +35,13 @@ from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.snapshot import lacks_module, site_folders
 from tokenmill.executors.launch import Executor
+from tokenmill.executors.references.named_files import load_hardware, named_files
 from tokenmill.executors.sites import command_line, gpus
 from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import DefaultSite, Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.task_process import redactor
 from tokenmill.executors.waiting.dependency import parse_dependency, read_open_dependency, set_dependency
-from tokenmill.inputs.named_files import load_hardware, named_files
 from tokenmill.operations.cost import Prices, record_prices
 from tokenmill.recipes.loading import locate_site
 from tokenmill.run_folder.files.events import warn_once

@@ -42,19 +42,24 @@ from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate, problem_text
 from tokenmill.executors.planning.shortages import describe_shortages, describe_unchecked_scratch
+from tokenmill.executors.references.edits import (
+    EditOptions,
+    follow_edits,
+    refuse_costly_restart,
+    with_recorded_edits,
+)
+from tokenmill.executors.references.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.executors.refusals import CLUSTER_LIMIT_TAG, DEADLOCK_TAG, SHORTAGE_TAG, RunCheck
 from tokenmill.executors.sites.fabric_settings import warn_of_sockets
-from tokenmill.html import units
-from tokenmill.inputs.edits import EditOptions, follow_edits, refuse_costly_restart, with_recorded_edits
-from tokenmill.inputs.task_limit import describe_reading_times, describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_first_scripts, print_one_script, print_plan
-from tokenmill.recipes.keys.short import describe_short_keys
+from tokenmill.recipes.flags.short_keys import describe_short_keys
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["RunPlan", "show_plan"]
 

@@ -11,9 +11,14 @@ from dataclasses import dataclass, replace
 from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError
-from tokenmill.html import units
-from tokenmill.listing.file_columns import load_columns
-from tokenmill.listing.file_types import (
+from tokenmill.operations.report_sections.files import format_types
+from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.files.paths import has_manifest
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.plan import make_whole_pieces
+from tokenmill.run_folder.listing.file_columns import load_columns
+from tokenmill.run_folder.listing.file_types import (
     ROW_FORMATS,
     FileType,
     InputKind,
@@ -21,15 +26,10 @@ from tokenmill.listing.file_types import (
     find_type,
     survey_input,
 )
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths, is_local_input
-from tokenmill.listing.options import list_named_urls
-from tokenmill.operations.report_sections.files import format_types
-from tokenmill.operations.tables import print_table
-from tokenmill.run_folder.files.paths import has_manifest
-from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.jobs.job import Job, Recipe
-from tokenmill.run_folder.jobs.plan import make_whole_pieces
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import files_of_paths, is_local_input
+from tokenmill.run_folder.listing.options import list_named_urls
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

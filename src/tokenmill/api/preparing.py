@@ -10,10 +10,10 @@ from tokenmill.api.placement import site_of
 from tokenmill.api.planned_files import check_columns
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import check_rows
+from tokenmill.base.jit.ahead import compile_ahead
 from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.executors.launch import Executor
-from tokenmill.inputs.downloads import download_models
-from tokenmill.native.ahead import compile_ahead
+from tokenmill.executors.references.downloads import download_models
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs, folders_of

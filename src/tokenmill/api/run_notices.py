@@ -18,8 +18,8 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import JobEstimate
+from tokenmill.executors.references.task_limit import describe_task_limits
 from tokenmill.executors.sites import fabric_settings
-from tokenmill.inputs.task_limit import describe_task_limits
 from tokenmill.operations.planning.budget import print_budget
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import folders_of

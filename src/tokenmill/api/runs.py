@@ -16,17 +16,17 @@ from tokenmill.api.passes.commands import PassKeywords, RemovalKeywords, open_pl
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.backends.queues import recipe_status
-from tokenmill.checkpoint.index import read_metrics
 from tokenmill.config.values import check_range, unknown
 from tokenmill.errors import InputError
+from tokenmill.executors.references.other_runs import find_result
+from tokenmill.executors.references.pinned_jobs import PinnedJobs
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.inputs.other_runs import find_result
-from tokenmill.inputs.pinned_jobs import PinnedJobs
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.job_labels import state_of_run
 from tokenmill.operations.lost_documents import fail_if_lost
 from tokenmill.operations.report import write_report
 from tokenmill.operations.sweep import summarise_sweep
+from tokenmill.run_folder.files.checkpoint_index import read_metrics
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.sources import Source

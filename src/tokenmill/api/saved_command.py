@@ -17,10 +17,10 @@ from typing import Any
 from tokenmill import recipes, storage
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inputs.finder import HOME, use_input_home
+from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
+from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
-from tokenmill.recipes.keys.short import preview_overrides
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file

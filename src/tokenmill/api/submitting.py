@@ -34,8 +34,8 @@ from tokenmill.mapping.launchers import check_launcher, find_launcher
 from tokenmill.mapping.restarts import check_takes_arguments, fill_arguments, find_checkpoint
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.stopping import MAX_RESTARTS
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
 from tokenmill.run_folder.files.paths import is_run

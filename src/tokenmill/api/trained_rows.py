@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator, Sequence
 
 from tokenmill import storage
-from tokenmill.listing.split_names import find_untrained
+from tokenmill.run_folder.listing.split_names import find_untrained
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []

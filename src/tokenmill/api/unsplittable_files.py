@@ -7,15 +7,15 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.api.planned_files import find_readers
+from tokenmill.base.extras import optional
 from tokenmill.errors import TokenmillError
-from tokenmill.html import units
-from tokenmill.listing.file_formats import COMPRESSIONS, FileFormat, is_splittable
-from tokenmill.listing.file_types import find_type
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import target_bytes
+from tokenmill.run_folder.listing.file_formats import COMPRESSIONS, FileFormat, is_splittable
+from tokenmill.run_folder.listing.file_types import find_type
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import files_of_paths
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

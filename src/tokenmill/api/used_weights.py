@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.api.options import Output
 from tokenmill.errors import IdentityError
-from tokenmill.inputs.downloads import describe_models
-from tokenmill.inputs.weights_origin import WeightsOrigin
+from tokenmill.executors.references.downloads import describe_models
+from tokenmill.executors.references.weights_origin import WeightsOrigin
 from tokenmill.run_folder.changes import describe_changes, find_input_changes, is_fresh
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import list_job_folders

@@ -32,10 +32,10 @@ from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.executors.stop import Stop
 from tokenmill.executors.task_process import TorchrunRank, install_secrets, torchrun_rank, watch_parent
 from tokenmill.executors.worker import EXIT_DONE, EXIT_FAILED, EXIT_STOPPED, work
-from tokenmill.html.units import counted
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["TorchrunExecutor", "serve_if_rank"]
 

@@ -15,11 +15,11 @@ from tokenmill.api.placement import redactor_of
 from tokenmill.backends.slurm.commands.unattended import check_queue
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.html.units import moment
 from tokenmill.operations.alerts.log import EventLog, event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reporting.units import moment
 
 __all__ = ["alerts"]
 

@@ -14,11 +14,10 @@ import typer
 
 from tokenmill import storage
 from tokenmill.backends.queues import recipe_status
-from tokenmill.checkpoint.index import known_steps, step_folder
 from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError, JobError
-from tokenmill.html import units
 from tokenmill.operations.job_labels import state_label
+from tokenmill.run_folder.files.checkpoint_index import known_steps, step_folder
 from tokenmill.run_folder.files.checkpoint_requests import (
     allow_skips,
     pending_saves,
@@ -28,6 +27,7 @@ from tokenmill.run_folder.files.checkpoint_requests import (
 from tokenmill.run_folder.files.training_status import TrainingStatus, read_training_statuses
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting import units
 from tokenmill.storage.names import MANIFEST_JSON
 
 __all__ = ["checkpoint"]

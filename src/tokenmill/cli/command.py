@@ -26,14 +26,14 @@ from tokenmill import storage
 from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption, print_warning
 from tokenmill.api.stream_encoding import escape_symbols
 from tokenmill.base.environment import variables
+from tokenmill.base.jit.compiling import on_unannounced_compile
 from tokenmill.cli.parsing.vocabulary import EXAMPLES
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argument
 from tokenmill.commit import find_commit
 from tokenmill.config.values import missing_package
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import TRUST_OPTION, trust_scope
-from tokenmill.listing.cache import cached_listings
-from tokenmill.native.compiling import on_unannounced_compile
+from tokenmill.run_folder.listing.cache import cached_listings
 from tokenmill.run_folder.secrets import Redactor, secret_values
 from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, hide_in_streams

@@ -1,6 +1,6 @@
 """``tokenmill compile``: compile and cache the CPU kernels of recipes before their first run.
 
-The kernels are Numba functions, which are otherwise compiled on first use. ``native.ahead`` lists the kernels
+The kernels are Numba functions, which are otherwise compiled on first use. ``jit.ahead`` lists the kernels
 that each job needs.
 """
 
@@ -11,13 +11,14 @@ import typer
 
 from tokenmill import recipes
 from tokenmill.api.options import print_warning
+from tokenmill.base.extras import optional
+from tokenmill.base.jit import ahead
+from tokenmill.base.jit.cache import own_folders
+from tokenmill.base.jit.compiling import on_first_compile
 from tokenmill.cli.command import Output, app, command
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.kernel_needs import list_kernel_needs
-from tokenmill.html import units
-from tokenmill.native import ahead, optional
-from tokenmill.native.cache import own_folders
-from tokenmill.native.compiling import on_first_compile
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 
@@ -75,7 +76,7 @@ def compile_recipes(
 
 
 def _list_needs(name: str) -> list[object]:
-    """Return the values from which ``native.ahead`` selects the kernels of a recipe or model command."""
+    """Return the values from which ``jit.ahead`` selects the kernels of a recipe or model command."""
     needs: list[object] = [ahead.GENERATING] if name in _MODEL_COMMANDS else []
     if name != "generate":  # chat and serve are also the names of recipes
         needs += list_kernel_needs(recipes.load_recipe(name, need_inputs=False).in_order())

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.editing.shells import SCRIPTS, format_candidates, split_line
 from tokenmill.config.values import unknown
-from tokenmill.editing.shells import SCRIPTS, format_candidates, split_line
 
 __all__: list[str] = []
 
@@ -33,7 +33,7 @@ def completion(
         output.show({"shell": shell, "script": script}, lambda: print(script), script)
         return
     # Imported late, because every new shell runs this command to get the script.
-    from tokenmill.editing.completion import complete
+    from tokenmill.cli.editing.completion import complete
 
     candidates = complete(split_line(line)[0])
     for candidate in format_candidates(shell, candidates, line, word):

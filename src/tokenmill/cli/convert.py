@@ -12,7 +12,7 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, command
-from tokenmill.editing.schemas import with_schema_line
+from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.writing import convert_config, format_recipe, format_report, summarize
 

@@ -48,10 +48,9 @@ from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.machine_gpus import visible_gpus
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites.site import Site
-from tokenmill.html import units
-from tokenmill.inputs.named_files import load_hardware
 from tokenmill.operations.progress import progress
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.operations.watch import Watcher
@@ -60,6 +59,7 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.hardware import Hardware, SiteHardware
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["doctor"]
 

@@ -53,10 +53,10 @@ from tokenmill.evaluation.tasks.formulations import version_of
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.suites import SUITES, PromptingConfig
-from tokenmill.html.markup import tag
-from tokenmill.html.page import card, figure_grid, full_page
 from tokenmill.operations.tables import print_table, print_wrapped
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.markup import tag
+from tokenmill.run_folder.reporting.page import card, figure_grid, full_page
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__: list[str] = []
 

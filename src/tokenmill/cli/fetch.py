@@ -18,7 +18,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import Place
 from tokenmill.errors import IdentityError
-from tokenmill.inputs.finder import FETCH_RUN, InputFinder
+from tokenmill.executors.references.finder import FETCH_RUN, InputFinder
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.reading import read_run

@@ -2,7 +2,7 @@
 
 A *block* is one step of a document pipeline, and an *entry* is the function that a job runs. The types,
 defaults and descriptions are read from the config dataclasses and their docstrings, with the help of
-``tokenmill.editing``.
+``tokenmill.cli.editing``.
 """
 
 import ast
@@ -19,12 +19,9 @@ import typer
 
 from tokenmill import moved, recipes
 from tokenmill.cli.command import Output, command
-from tokenmill.config.custom import import_custom
-from tokenmill.config.yaml_values import load_entry, nearest
-from tokenmill.data.filters.custom import find_class
-from tokenmill.editing.docstrings import read_declarations, summarize
-from tokenmill.editing.keys import DescribedKey, format_default
-from tokenmill.editing.lookup import (
+from tokenmill.cli.editing.docstrings import read_declarations, summarize
+from tokenmill.cli.editing.keys import DescribedKey, format_default
+from tokenmill.cli.editing.lookup import (
     SECTIONS,
     KeyListing,
     list_block_kinds,
@@ -32,12 +29,15 @@ from tokenmill.editing.lookup import (
     look_up_part,
     look_up_recipe,
 )
-from tokenmill.editing.schema_builder import SchemaBuilder
+from tokenmill.cli.editing.schema_builder import SchemaBuilder
+from tokenmill.config.custom import import_custom
+from tokenmill.config.yaml_values import load_entry, nearest
+from tokenmill.data.filters.custom import find_class
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.named_files import is_path
+from tokenmill.executors.references.named_files import is_path
 from tokenmill.operations.tables import print_table
-from tokenmill.recipes.keys.schema import Schema
-from tokenmill.recipes.keys.walking import walk_keys
+from tokenmill.recipes.flags.key_schema import Schema
+from tokenmill.recipes.flags.key_walking import walk_keys
 from tokenmill.run_folder.jobs.ports import ports_of
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 

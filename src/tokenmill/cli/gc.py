@@ -26,7 +26,6 @@ from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor
-from tokenmill.html import units
 from tokenmill.operations.cleanup.caches import free_cache, list_computed_caches
 from tokenmill.operations.cleanup.imports import (
     stat_free_imports,
@@ -50,6 +49,7 @@ from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.quota.release import ReleasedPort, release_ports
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.removals import refuse_unfinished
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

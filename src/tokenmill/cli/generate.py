@@ -22,7 +22,7 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.errors import InputError
 from tokenmill.inference.trained_prompt import PromptChoice
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.secrets.streams import data_stream
 from tokenmill.tokens.chat.row_formats import NAMES
 from tokenmill.tokens.prompts import Conversation

@@ -16,11 +16,10 @@ from tokenmill.api.driving import DriverArguments, drive_run
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.api.run_secrets import with_secrets
+from tokenmill.base.jit.ahead import compile_ahead
 from tokenmill.cli.command import Output
 from tokenmill.errors import ConfigError
 from tokenmill.executors.kernel_needs import list_kernel_needs
-from tokenmill.html import units
-from tokenmill.native.ahead import compile_ahead
 from tokenmill.operations.planning.pilot import measure, pilot_recipe
 from tokenmill.operations.planning.prediction import (
     Prediction,
@@ -32,6 +31,7 @@ from tokenmill.operations.planning.prediction import (
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["pilot_url", "run_pilot", "show_prediction"]
 

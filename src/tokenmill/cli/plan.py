@@ -37,7 +37,7 @@ from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.downloads import download_models
+from tokenmill.executors.references.downloads import download_models
 from tokenmill.recipes.loading import load_for_estimate
 from tokenmill.recipes.stage_trace import trace_stages
 from tokenmill.run_folder.jobs.job import Recipe

@@ -26,11 +26,11 @@ from tokenmill.cli.parsing.words import CommandLine, find_other_names, is_argume
 from tokenmill.cli.recipe_text import print_recipe_help
 from tokenmill.config import yaml_values
 from tokenmill.errors import TokenmillError
-from tokenmill.inputs.shell_paths import expand_local_path
+from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.recipes.flags.resources import split_gpu_type
+from tokenmill.recipes.flags.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, list_kept_flags
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.standard import ALL_OPTIONS, find_standard_name
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe

@@ -25,16 +25,16 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.cli.editing.keys import DescribedKey, list_recipe_keys
+from tokenmill.cli.editing.schemas import load_schema, without_schema_line
 from tokenmill.config import yaml_values
-from tokenmill.editing.keys import DescribedKey, list_recipe_keys
-from tokenmill.editing.schemas import load_schema, without_schema_line
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.operations.tables import print_heading, terminal_width
 from tokenmill.recipes import find_recipe, load_outline, recipe_of_values
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.declared import name_input_flags, read_options
-from tokenmill.recipes.keys.outline import RecipeOutline
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS
+from tokenmill.recipes.flags.outline import RecipeOutline
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS
 from tokenmill.run_folder.jobs.job import Recipe
 
 __all__: list[str] = []

@@ -11,6 +11,7 @@ import typer
 
 from tokenmill import storage
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.cli.recipe_text import (
     STAGES,
     RecipeHeader,
@@ -21,7 +22,6 @@ from tokenmill.cli.recipe_text import (
     read_header,
     rename_example,
 )
-from tokenmill.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.operations.tables import print_heading
 from tokenmill.recipes import list_recipes

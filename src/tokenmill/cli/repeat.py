@@ -22,7 +22,6 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.snapshot import site_folders
-from tokenmill.listing.cache import cached_listings
 from tokenmill.operations import repeating
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
@@ -31,6 +30,7 @@ from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_ancestors
+from tokenmill.run_folder.listing.cache import cached_listings
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import read_records
 from tokenmill.run_folder.secrets.declared import run_redactor

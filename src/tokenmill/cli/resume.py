@@ -44,11 +44,11 @@ from tokenmill.datatrove.script_end import raise_if_script_unfinished
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
 from tokenmill.executors.frozen.snapshot import lacks_module
-from tokenmill.inputs.checkpoint_names import choose_step, open_history, parse_step_name
+from tokenmill.executors.references.checkpoint_names import choose_step, open_history, parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.recipes.flags.allocation import FILL_FLAG
 from tokenmill.recipes.flags.resources import COUNTS
-from tokenmill.recipes.keys.standard import find_standard_name
+from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe

@@ -25,7 +25,7 @@ from tokenmill.cli.command import (
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []

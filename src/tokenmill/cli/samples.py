@@ -14,8 +14,8 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.reporting.telemetry import Throttle
 from tokenmill.storage.confinement import confined_to
-from tokenmill.telemetry import Throttle
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.samples.lookup import SampleLookup, SampleQuery
 from tokenmill.training.samples.skipping import parse_ranges

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from tokenmill.cli.command import Output, command
-from tokenmill.editing.schemas import find_schema, format_schema_line
+from tokenmill.cli.editing.schemas import find_schema, format_schema_line
 
 __all__: list[str] = []
 

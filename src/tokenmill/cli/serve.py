@@ -25,13 +25,13 @@ from tokenmill.cli.generate import ModelArgument, NoTrainedPromptOption, Templat
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit, uses_gpus
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError
+from tokenmill.executors.references.adapter_names import find_base, is_adapter
+from tokenmill.executors.references.model_names import path_or_hub
+from tokenmill.executors.references.weights_origin import find_origin
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.trained_prompt import PromptChoice, read_model_defaults
-from tokenmill.inputs.adapter_names import find_base, is_adapter
-from tokenmill.inputs.model_names import path_or_hub
-from tokenmill.inputs.weights_origin import find_origin
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.secrets import exposure_warning
 from tokenmill.tokens.chat.defaults import PromptDefaults
 

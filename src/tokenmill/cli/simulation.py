@@ -1,6 +1,7 @@
 """The options and the output of ``tokenmill plan --simulate``, which simulates a run on a cluster.
 
-``tokenmill.simulation`` does the work. A *scenario* is a YAML file that describes the simulated cluster.
+``tokenmill.operations.simulation`` does the work. A *scenario* is a YAML file that describes the simulated
+cluster.
 """
 
 import sys
@@ -14,8 +15,8 @@ from tokenmill import recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.config import yaml_values
 from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.operations.simulation.scenario import Scenario
 from tokenmill.recipes.loading import load_for_estimate
-from tokenmill.simulation.scenario import Scenario
 
 __all__: list[str] = []
 
@@ -87,12 +88,12 @@ def show_simulation(
     ``measured`` holds the job sizes that a pilot run has measured.
     """
     # deferred: every plan imports this module for its options, and these import the whole driver
-    from tokenmill.simulation.compare import simulate_variants
-    from tokenmill.simulation.expected import expected_sizes, with_sizes
-    from tokenmill.simulation.measured import with_measured
-    from tokenmill.simulation.page import simulation_page
-    from tokenmill.simulation.simulate import plan_bytes, select_jobs
-    from tokenmill.simulation.tables import print_simulation
+    from tokenmill.operations.simulation.compare import simulate_variants
+    from tokenmill.operations.simulation.expected import expected_sizes, with_sizes
+    from tokenmill.operations.simulation.measured import with_measured
+    from tokenmill.operations.simulation.page import simulation_page
+    from tokenmill.operations.simulation.simulate import plan_bytes, select_jobs
+    from tokenmill.operations.simulation.tables import print_simulation
 
     loaded_recipe = load_for_estimate(recipe, overrides)
     scenario = load_scenario(rehearsal.simulate, rehearsal.assume or ())

@@ -9,8 +9,8 @@ import yaml
 from tokenmill import recipes, storage
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.cli.command import Output, command
+from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.config import values
-from tokenmill.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import site_file_values
 from tokenmill.operations.site_probe import site_text

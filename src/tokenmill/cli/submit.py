@@ -33,7 +33,7 @@ from tokenmill.mapping.lightning import imports_lightning
 from tokenmill.mapping.script import EXIT_CODE_KEY, ScriptConfig
 from tokenmill.mapping.script_output import locate_output
 from tokenmill.mapping.stopping import MAX_RESTARTS
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS
 from tokenmill.run_folder.files.logs import measure_log, read_log
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out

@@ -10,7 +10,7 @@ from tokenmill import storage
 from tokenmill.alignment.examples import Example, marked_texts, read_file
 from tokenmill.cli.command import Output, command
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.model_names import open_hub_model, path_or_hub
+from tokenmill.executors.references.model_names import open_hub_model, path_or_hub
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.history import locate_output
 from tokenmill.run_folder.reading import folders_of

@@ -59,7 +59,7 @@ def training_summary(
     With --quiet, only the domains are printed.
     """
     # Deferred: the document readers need the extra "text", and --help must work without it.
-    from tokenmill.training_summary.markdown import write_summary
+    from tokenmill.api.training_summary.markdown import write_summary
 
     place = PassPlace(run_dir, placement, jobs, output)
     facts = summarize_training(

@@ -51,12 +51,12 @@ def ui(
     """Show runs in a browser: live curves, jobs, logs, scores and comparisons. It changes nothing."""
     urls = [_check_folder(folder) for folder in folders or [find_default_runs()]]
     try:
-        from tokenmill.ui.server import serve_runs  # so that --help works without the extra
+        from tokenmill.cli.dashboard.server import serve_runs  # so that --help works without the extra
     except ModuleNotFoundError as error:
         raise missing_package(error.name or "", "tokenmill ui") from error
     if output.debug:
         logging.basicConfig()
-        logging.getLogger("tokenmill.ui").setLevel(logging.DEBUG)
+        logging.getLogger("tokenmill.cli.dashboard").setLevel(logging.DEBUG)
     token = secrets.token_hex(24)
 
     def announce(bound_port: int) -> None:

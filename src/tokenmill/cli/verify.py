@@ -8,8 +8,8 @@ from tokenmill.api.passes.commands import verify_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output, RunArgument, command
-from tokenmill.html import units
 from tokenmill.operations.verify import Damage
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

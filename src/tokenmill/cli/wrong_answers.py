@@ -9,8 +9,8 @@ from tokenmill.api.evaluation_items import EvaluatedItems
 from tokenmill.config.values import unknown
 from tokenmill.evaluation.analysis.item_table import ModelAnswer, ScoredItem, find_full_scores, list_scores
 from tokenmill.evaluation.tasks.items import REWARD
-from tokenmill.html.units import counted, printable
 from tokenmill.operations.tables import print_table, print_wrapped, terminal_width
+from tokenmill.run_folder.reporting.units import counted, printable
 
 __all__: list[str] = []
 

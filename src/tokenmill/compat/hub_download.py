@@ -1,12 +1,12 @@
 """The download of a model whose files the caller has listed and chosen.
 
-Deprecated: use ``tokenmill.inputs.model_names.downloaded``.
+Deprecated: use ``tokenmill.executors.references.model_names.downloaded``.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tokenmill.inputs.model_names import downloaded
+from tokenmill.executors.references.model_names import downloaded
 from tokenmill.storage.hub import HubPath
 from tokenmill.storage.hub_download import HubModel, download_file
 from tokenmill.storage.model_files import is_description, whole_name

@@ -2,7 +2,7 @@
 
 A kernel is now cached under a key of its dependencies, which makes this unnecessary.
 
-Deprecated: use ``tokenmill.native.cache``.
+Deprecated: use ``tokenmill.base.jit.cache``.
 """
 
 import contextlib

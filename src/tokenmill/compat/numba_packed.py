@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_numeric
 from tokenmill.compat.vector_code import LANES, dot_int4, dot_int8, dots
-from tokenmill.native import compiled_numeric
 
 __all__ = [
     "BLOCK",

@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.compat.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 from tokenmill.kernels.cpu.atomics import cgutils, matrix_at
 from tokenmill.kernels.cpu.machine_code import LONG
 from tokenmill.kernels.cpu.numba_ops import Floats
-from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.base.jit import compiled_lean, compiled_numeric
 from tokenmill.compat.tile_code import LANES, TileCode, dot_lanes, instructions
 from tokenmill.kernels.cpu.atomics import call_kernel, cgutils, ir, matrix_at
 from tokenmill.kernels.cpu.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
 from tokenmill.kernels.cpu.paged_attention import copy_row, rotate_row
-from tokenmill.native import compiled_lean, compiled_numeric
 
 __all__: list[str] = []
 

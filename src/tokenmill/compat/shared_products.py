@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_numeric
 from tokenmill.compat.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
-from tokenmill.native import compiled_numeric
 
 __all__ = ["MAX_WIDTH", "Board", "Helpers", "help_out", "share", "take_parts"]
 

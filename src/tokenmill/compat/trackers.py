@@ -11,7 +11,7 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.telemetry import Number, Tracker
+from tokenmill.run_folder.reporting.telemetry import Number, Tracker
 
 __all__ = ["Rows", "TrackerKind", "Trackers", "open_trackers"]
 

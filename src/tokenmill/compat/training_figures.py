@@ -8,7 +8,7 @@ from typing import Any
 
 from tokenmill.operations.curves.labels import METHOD_LABELS
 from tokenmill.operations.curves.logged_steps import on_usual_sample
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = ["add_to_report"]
 

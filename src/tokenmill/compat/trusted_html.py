@@ -1,13 +1,13 @@
 """Page builders that treat any string as HTML, without escaping it.
 
-Deprecated: use ``tokenmill.telemetry.Report``, whose figures appear in the run's report.
+Deprecated: use ``tokenmill.run_folder.reporting.telemetry.Report``, whose figures appear in the run's report.
 """
 
 from collections.abc import Iterable, Sequence
 
-from tokenmill.html.markup import Html
-from tokenmill.html.page import card, collapsed, full_page
-from tokenmill.html.svg import picture
+from tokenmill.run_folder.reporting.markup import Html
+from tokenmill.run_folder.reporting.page import card, collapsed, full_page
+from tokenmill.run_folder.reporting.svg import picture
 
 __all__ = ["details", "drawing", "page_section", "whole_page"]
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.lora import FrozenMatrix
-from tokenmill.checkpoint.tensor_files import Checkpoint
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.parameters import placements
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.layout import Placement

@@ -10,7 +10,7 @@ Deprecated: use ``tokenmill.kernels.cpu.product_code``.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__ = ["LANES", "cgutils", "dot_int4", "dot_int8", "dots", "intrinsic", "ir", "types"]
 

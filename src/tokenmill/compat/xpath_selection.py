@@ -6,8 +6,8 @@ Deprecated: use ``lxml.etree.XPath``.
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

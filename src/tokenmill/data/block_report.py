@@ -15,7 +15,7 @@ from tokenmill.data.readers import Account
 from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 __all__: list[str] = []
 

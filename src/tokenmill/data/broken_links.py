@@ -11,11 +11,11 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.data.formats.account import Account
 from tokenmill.errors import InputError
-from tokenmill.listing.file_types import find_type
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.listing.file_types import find_type
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.storage.paths import find_broken_links
 
 __all__: list[str] = []

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from tokenmill.data.formats.reading import Account, ReaderConfig
 from tokenmill.data.readers import read_documents
-from tokenmill.listing.file_types import find_type
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.chat.row_formats import COLUMNS, NAMES, Row, without_nulls
 
 __all__: list[str] = []

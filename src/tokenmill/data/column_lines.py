@@ -9,12 +9,12 @@ from collections.abc import Sequence
 import numpy as np
 import orjson
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.document import add_layout, build_layout_metadata
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import needs_escape
 from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
-from tokenmill.native import compiled_inline, compiled_lean
-from tokenmill.native.arrays import append_to
 
 __all__: list[str] = []
 

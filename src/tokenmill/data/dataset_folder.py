@@ -22,6 +22,7 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
@@ -37,7 +38,6 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload

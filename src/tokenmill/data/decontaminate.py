@@ -38,6 +38,7 @@ import numpy.typing as npt
 import orjson
 
 from tokenmill import storage
+from tokenmill.base.jit import compiled
 from tokenmill.data.document import ByteSink, Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.row_text import read_cells
@@ -45,7 +46,6 @@ from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.data.words import Hashes, words_of
 from tokenmill.data.words.chunks import Offsets, chunk_layout, letters_of, ngram_hashes
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.native import compiled
 
 __all__ = ["DecontaminateConfig"]
 

@@ -32,10 +32,10 @@ from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import check_code, list_unspaced_languages, segmentation_of, segmenter
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.listing.file_columns import load_columns, without_text
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.listing.file_columns import load_columns, without_text
 
 __all__ = ["DecontaminateJobConfig", "NgramIndexConfig", "TaskConfig", "run_filter", "run_index"]
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.data.readers import open_piece
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.html.units import size
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reporting.units import size
 
 __all__ = ["FetchConfig", "run"]
 

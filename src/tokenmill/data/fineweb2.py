@@ -10,6 +10,7 @@ import logging
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import Place, check_range, unknown
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_runner import run_blocks
@@ -25,7 +26,6 @@ from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.words import languages
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload

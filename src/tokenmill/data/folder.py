@@ -32,10 +32,10 @@ from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.source_files.reader import suggest_recipe
 from tokenmill.data.text.encodings import decode_by_guess, find_superset
 from tokenmill.errors import InputError
-from tokenmill.listing.file_types import FileType, InputSurvey, find_type, may_be_document
-from tokenmill.listing.options import list_named_urls
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
+from tokenmill.run_folder.listing.file_types import FileType, InputSurvey, find_type, may_be_document
+from tokenmill.run_folder.listing.options import list_named_urls
 from tokenmill.run_folder.task.document_watch import (
     FILE_TYPES_TITLE,
     LOST_FILES_COUNTER,

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
-from tokenmill.native import compiled_inline, compiled_lean
-from tokenmill.native.arrays import append_to
 from tokenmill.tokens.engine.translation import SEPARATOR
 
 __all__: list[str] = []

@@ -16,10 +16,10 @@ from tokenmill.data.document_columns import ReadItem, unpack_items
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.row_layout import RowLayout, find_free_name
 from tokenmill.errors import InputError
-from tokenmill.listing.file_columns import Partition, load_columns
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
-from tokenmill.listing.options import TEXT_UNITS
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_columns import Partition, load_columns
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
+from tokenmill.run_folder.listing.options import TEXT_UNITS
 
 __all__: list[str] = []
 

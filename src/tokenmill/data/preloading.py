@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.jit.pending import is_loaded
 from tokenmill.data.classifiers import language_id
 from tokenmill.data.classifiers.fasttext_model import load_text_model
 from tokenmill.data.extraction.fast.text import load_models
 from tokenmill.data.words import characters
 from tokenmill.data.words.hashes import hash_codes
-from tokenmill.native.pending import is_loaded
 
 __all__: list[str] = []
 

@@ -39,8 +39,9 @@ from tokenmill.data.source_files.reader import is_folder, suggest_recipe
 from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.wiki.reader import wiki_worker
 from tokenmill.errors import FormatError, InputError
-from tokenmill.listing.file_formats import COMPRESSIONS, FILE_FORMATS, FORMAT_BY_EXTENSION
-from tokenmill.listing.file_types import (
+from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.listing.file_formats import COMPRESSIONS, FILE_FORMATS, FORMAT_BY_EXTENSION
+from tokenmill.run_folder.listing.file_types import (
     CONVERTED_FORMATS,
     ROW_FORMATS,
     FileType,
@@ -48,7 +49,6 @@ from tokenmill.listing.file_types import (
     find_type,
     is_prose_description,
 )
-from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.storage.paths import is_wiki_dump
 
 __all__ = [

@@ -23,8 +23,8 @@ from tokenmill.data.formats.reading import Account, Format, ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.readers import read_as, read_batches
 from tokenmill.errors import InputError
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 
 __all__: list[str] = []
 

@@ -9,8 +9,8 @@ import decimal
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__: list[str] = []
 

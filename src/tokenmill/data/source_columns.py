@@ -10,9 +10,9 @@ from tokenmill.config.yaml_values import build
 from tokenmill.data.conditions.columns import RowColumns
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import InputError
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.source_files import list_source_files
 
 __all__: list[str] = []

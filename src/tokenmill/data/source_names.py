@@ -19,11 +19,11 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.sources import Source, differences, recorded_source
 from tokenmill.run_folder.ledger import JobFolder, input_files, open_job_folder
+from tokenmill.run_folder.listing.options import split_options
 
 __all__ = ["group_by_source"]
 

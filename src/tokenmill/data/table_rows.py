@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from tokenmill.data.document import Document
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 
 __all__: list[str] = []
 

@@ -39,10 +39,10 @@ from tokenmill.data.tokenize import (
     load_document_tokenizer,
 )
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.listing.file_types import find_type
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import DocumentOrigin
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -16,9 +16,9 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.list_entries import read_entries
 from tokenmill.data.url_lists import HASHED, MAX_COUNTED, WORDS, kind_of, name_hash, write_list
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.html.units import counted
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.storage.paths import is_description
 
 __all__ = ["CompileUrlsConfig", "run_compile"]

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import Finding, link_bandwidths
 from tokenmill.executors.gangs.fabric import FABRIC_FIXES
-from tokenmill.html import units
 from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

@@ -17,12 +17,12 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.journal import CheckResult
 from tokenmill.doctor.pairs import ranks_by_node
 from tokenmill.executors.gangs.roll_call import TIMEOUT_KEY
-from tokenmill.html import units
 from tokenmill.run_folder.evidence.failures import at_fault
 from tokenmill.run_folder.evidence.records import (
     AttemptRecord,
     read_records,
 )
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
 

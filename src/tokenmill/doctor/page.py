@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from tokenmill.doctor.diagnosis import Diagnosis
 from tokenmill.doctor.findings import Finding
 from tokenmill.doctor.tables import kernel_table, main_tables
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import card, full_page, meter, table
 from tokenmill.operations.report_sections import parts
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import card, full_page, meter, table
 
 __all__ = ["doctor_page"]
 

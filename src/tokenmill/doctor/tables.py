@@ -8,7 +8,7 @@ from tokenmill.doctor.evidence import Evidence
 from tokenmill.doctor.findings import deviations, link_bandwidths
 from tokenmill.doctor.recipe.results import recipe_table
 from tokenmill.executors.planning.estimate import EstimateTable
-from tokenmill.html import units
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["kernel_table", "main_tables"]
 

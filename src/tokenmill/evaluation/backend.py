@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 import torch
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.answer_records import GenerateFn, score_problems
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
@@ -30,6 +29,7 @@ from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.served_model import watch_served_model
 from tokenmill.inference.engine import Engine, check_buffers, load_engine, resolve_engine, threads
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults
+from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh

@@ -15,8 +15,8 @@ from typing import Any
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.tasks.core import CORE_METRIC, CORE_TASKS
 from tokenmill.evaluation.tasks.core_items import prompt_version
-from tokenmill.html.units import with_error
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
+from tokenmill.run_folder.reporting.units import with_error
 
 __all__ = ["core_groups", "report_core"]
 

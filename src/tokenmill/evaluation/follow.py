@@ -23,7 +23,6 @@ from dataclasses import dataclass, field, replace
 from typing import Self
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
@@ -33,6 +32,7 @@ from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
 from tokenmill.inference.engine import task_engine
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, replace
 
 import torch
 
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend
@@ -30,13 +29,14 @@ from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import alone, gather_objects
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.telemetry import Number
+from tokenmill.run_folder.reporting.telemetry import Number
 from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards

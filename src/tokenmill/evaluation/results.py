@@ -38,8 +38,8 @@ from tokenmill.evaluation.core_metric import core_groups, report_core
 from tokenmill.evaluation.grading import diagnosis
 from tokenmill.evaluation.metrics import Estimate, Record, choice_scores
 from tokenmill.evaluation.tasks.core import CORE_METRIC, CORE_TASKS
-from tokenmill.html.units import with_error
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.reporting.units import with_error
 
 __all__ = ["RESULTS_VERSION", "read_details", "report", "summarise"]
 

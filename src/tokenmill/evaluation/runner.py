@@ -32,7 +32,7 @@ from tokenmill.evaluation.tasks.items import PREPARED
 from tokenmill.evaluation.tasks.manager import OTHERS
 from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.inputs.queued_models import refuse_replaced_models
+from tokenmill.executors.references.queued_models import refuse_replaced_models
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task

@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task

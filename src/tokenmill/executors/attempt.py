@@ -25,6 +25,7 @@ from typing import Any, Literal
 
 import tokenmill
 from tokenmill import storage
+from tokenmill.base.jit.compiling import around_compiling
 from tokenmill.config import values
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError, GangError
@@ -42,7 +43,6 @@ from tokenmill.executors.gangs.gpu_health import check_gpu_health, roll_call_sec
 from tokenmill.executors.gangs.hang import watch_for_hang
 from tokenmill.executors.gangs.roll_call import call_roll, check_size, stop_check
 from tokenmill.executors.kernel_needs import report_compiling
-from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.attempt_log import open_attempt_log
 from tokenmill.run_folder.changes import check_input_versions
 from tokenmill.run_folder.files.job_pause import open_pause
@@ -52,9 +52,9 @@ from tokenmill.run_folder.jobs.job import Job, Shard, Task, TaskStopped, cpu_sec
 from tokenmill.run_folder.leases import Heartbeat, Overtaken
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.release import mark_unread, release_unread
+from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep
 from tokenmill.run_folder.task.world import FileWorld, TaskWorld
-from tokenmill.telemetry import Counters
 
 __all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]
 

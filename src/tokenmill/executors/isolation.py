@@ -36,11 +36,11 @@ from tokenmill.run_folder.files.logs import RunLog
 from tokenmill.run_folder.jobs.job import Job, Shard
 from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting.telemetry import Throttle
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, Work, describe_work
 from tokenmill.storage.beneath import open_unless_link
-from tokenmill.telemetry import Throttle
 
 __all__: list[str] = []
 

@@ -22,14 +22,14 @@ _SECTION_BY_ROLE = {
     **dict.fromkeys(("sft", "dpo"), "generating-on-cpu"),  # these generate answers for their final report
     **dict.fromkeys(("evaluation", "checkpoint_evaluation"), "scoring-on-one-core"),
 }
-"""For each job role that runs a model, the section of ``native/signatures.txt`` with its kernels."""
+"""For each job role that runs a model, the section of ``base/jit/signatures.txt`` with its kernels."""
 
 
 def list_kernel_needs(jobs: Iterable[Job]) -> list[object]:
-    """Return the values from which ``native.ahead`` selects the kernels to compile for the jobs.
+    """Return the values from which ``jit.ahead`` selects the kernels to compile for the jobs.
 
     These are each job's entry and config, and for a job that runs a model on the CPU, the name of its section
-    in ``native/signatures.txt``.
+    in ``base/jit/signatures.txt``.
     """
     needs: list[object] = []
     for job in jobs:

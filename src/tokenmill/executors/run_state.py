@@ -20,7 +20,7 @@ from tokenmill.run_folder.evidence.last_failure import describe_last_failure
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.telemetry import Number
+from tokenmill.run_folder.reporting.telemetry import Number
 
 __all__ = ["JobStatus", "State", "job_status", "missing_log_hint"]
 

@@ -19,9 +19,9 @@ from pathlib import Path
 import tokenmill
 from tokenmill import storage
 from tokenmill.base.environment import set_defaults, variable, variables
+from tokenmill.base.jit.folders import user_cache
 from tokenmill.errors import GangError, VersionError
 from tokenmill.executors.frozen import loader
-from tokenmill.native.folders import user_cache
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.run_folder.files.logs import RunLog

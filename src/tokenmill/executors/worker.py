@@ -24,6 +24,7 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable, variables
+from tokenmill.base.jit.folders import use_node_caches
 from tokenmill.errors import GangError, TokenmillError, VersionError
 from tokenmill.executors.array import PoolLink, work_array
 from tokenmill.executors.attempt import TaskPosition
@@ -40,7 +41,6 @@ from tokenmill.executors.task_process import (
     install_secrets,
     log_to_stdout,
 )
-from tokenmill.native.folders import use_node_caches
 from tokenmill.run_folder.files.logs import uploading_logs
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.versions import check_code, read_driver_version

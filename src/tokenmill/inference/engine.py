@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint, State, open_pieces
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig
@@ -46,6 +45,7 @@ from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State, open_pieces
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer

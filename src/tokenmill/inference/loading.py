@@ -18,8 +18,7 @@ from typing import Any
 import torch
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import TUNING_KEY
-from tokenmill.checkpoint.tensor_files import Checkpoint, State, open_folder
+from tokenmill.base.jit.activity import report_activity
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import InputError
 from tokenmill.inference.configs import EngineConfig
@@ -38,6 +37,7 @@ from tokenmill.inference.stored_weights import (
     whole_tensors,
 )
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State, open_folder
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
@@ -46,9 +46,9 @@ from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.stored import read_stated_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.native.activity import report_activity
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.storage.model_files import LAYOUTS
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files

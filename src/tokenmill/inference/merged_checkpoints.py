@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import FormatError, InputError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.lora_factors import add_product, find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.run_folder.files.working_folder import staging_folder

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, TokenmillError
+from tokenmill.executors.references.adapter_names import find_base
+from tokenmill.executors.references.model_digests import stamp_model
+from tokenmill.executors.references.model_names import describe_commit
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
-from tokenmill.inputs.adapter_names import find_base
-from tokenmill.inputs.model_digests import stamp_model
-from tokenmill.inputs.model_names import describe_commit
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import has_manifest, parse_job_path
+from tokenmill.run_folder.listing.options import split_options
 
 __all__: list[str] = []
 

@@ -1,7 +1,7 @@
 """Cache a model's packed weights and its converted tokenizer on disk, so that later starts are fast.
 
 ``inference.loading`` uses this module when ``StartOptions.is_quick`` is set. *Packed* weights are quantized
-blocks in the layout that the CPU kernels read. The entries are stored by ``native.model_cache``.
+blocks in the layout that the CPU kernels read. The entries are stored by ``jit.model_cache``.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
+from tokenmill.base.jit.model_cache import Bytes, CacheEntry
 from tokenmill.inference.quantization.quantised import QuantisedEmbedding, QuantisedLinear
 from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight
 from tokenmill.models.transformer import Transformer
-from tokenmill.native.model_cache import Bytes, CacheEntry
 
 __all__: list[str] = []
 

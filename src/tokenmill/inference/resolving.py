@@ -18,10 +18,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.inputs.adapter_names import TUNING_NAME, is_adapter, read_base
-from tokenmill.inputs.checkpoint_names import (
+from tokenmill.executors.references.adapter_names import TUNING_NAME, is_adapter, read_base
+from tokenmill.executors.references.checkpoint_names import (
     StepName,
     find_kept,
     find_named_adapter,
@@ -31,19 +30,24 @@ from tokenmill.inputs.checkpoint_names import (
     name_exactly,
     parse_step_name,
 )
-from tokenmill.inputs.model_names import describe_commit, hub_name, open_hub_model, path_or_hub
-from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.run_results import ends_in_imported_tokenizer, find_model_jobs, locate_lone_adapter
-from tokenmill.inputs.weights_origin import WeightsOrigin, find_origin, refuse_adapter
-from tokenmill.listing.options import InputOptions, split_options
+from tokenmill.executors.references.model_names import describe_commit, hub_name, open_hub_model, path_or_hub
+from tokenmill.executors.references.other_runs import results_of
+from tokenmill.executors.references.run_results import (
+    ends_in_imported_tokenizer,
+    find_model_jobs,
+    locate_lone_adapter,
+)
+from tokenmill.executors.references.weights_origin import WeightsOrigin, find_origin, refuse_adapter
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.stored import StoredModel, find_model, load_own_tokenizer
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State, read_index, state_of
 from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path, parse_result_name
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
+from tokenmill.run_folder.listing.options import InputOptions, split_options
 from tokenmill.run_folder.originals import (
     TOKENIZER_FIX,
     find_inherited_tokenizer,

@@ -19,11 +19,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.models.attention import ForwardContext
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.rope import all_tables

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import FormatError
 from tokenmill.inference.quantization.bfloat16_layers import Bfloat16Embedding, Bfloat16Linear
 from tokenmill.inference.quantization.quantised import (
@@ -29,6 +28,7 @@ from tokenmill.inference.quantization.quantised import (
 from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.packed_products import BLOCK
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.parameters import check_finite, exact_names, fill_buffers, placements, set_dtype

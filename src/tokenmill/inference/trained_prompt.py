@@ -13,11 +13,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenmill.checkpoint.index import State
-from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import load_own_tokenizer
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 from tokenmill.tokens.chat.messages import Chat, template_options
 from tokenmill.tokens.files import load_tokenizer

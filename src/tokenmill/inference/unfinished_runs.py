@@ -8,9 +8,9 @@ import shlex
 
 from tokenmill import storage
 from tokenmill.backends.queues import queue_of
-from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import job_status
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.document_ends import find_document_ends

@@ -29,12 +29,12 @@ import torch
 
 from tokenmill import storage
 from tokenmill.base.environment import LOOPBACK_SOCKETS, user_variable
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import EndpointError, InputError
 from tokenmill.inference.batch.server import Server, ServerConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.vllm_config import CHECKED_VERSION, VllmConfig, check_model
 from tokenmill.models.carried import omits_unused
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.carried_export import CarriedExport
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.mtp_weights import without_mtp

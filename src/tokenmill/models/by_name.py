@@ -5,8 +5,8 @@ that tokenmill cannot run.
 """
 
 from tokenmill import storage
-from tokenmill.inputs.adapter_names import find_base, is_adapter
-from tokenmill.inputs.model_names import open_hub_model
+from tokenmill.executors.references.adapter_names import find_base, is_adapter
+from tokenmill.executors.references.model_names import open_hub_model
 from tokenmill.models.stored import check_supported, find_model
 
 __all__ = ["fetch_model"]

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
-from tokenmill.checkpoint.index import CARRIED_KEY, CARRIED_PREFIX, State
+from tokenmill.run_folder.files.checkpoint_index import CARRIED_KEY, CARRIED_PREFIX, State
 
 __all__: list[str] = []
 

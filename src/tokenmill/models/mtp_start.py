@@ -11,9 +11,9 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint, Shape
-from tokenmill.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
+from tokenmill.models.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.models.continued import check_mtp_depth
 from tokenmill.models.mtp_weights import with_mtp, without_mtp
 from tokenmill.models.parameters import draw_box, fill_buffers

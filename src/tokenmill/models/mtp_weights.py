@@ -18,10 +18,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint, Shape
-from tokenmill.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.errors import ConfigError
 from tokenmill.models.carried import PUBLISHED_PREFIX, TRAINED_PREFIX, Carried
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
+from tokenmill.models.checkpoint.views import CheckpointView, ComputedTensor
 from tokenmill.models.huggingface.carried_export import PublishedWeights, dequantise
 from tokenmill.models.huggingface.convert import HfModel, check_names, shapes_of, split_tensor
 from tokenmill.models.huggingface.family_table import FAMILIES

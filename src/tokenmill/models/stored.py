@@ -18,10 +18,8 @@ from enum import StrEnum
 from typing import Any, Literal
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError, TokenmillError
-from tokenmill.listing.input_files import InputFile
 from tokenmill.models.carried import count_mtp_layers
 from tokenmill.models.gguf.file import GgufFile, parts_of
 from tokenmill.models.huggingface.families import read_config
@@ -32,6 +30,8 @@ from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, read_index, state_of
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.git_lfs import refuse_pointer_file
 from tokenmill.storage.model_files import LAYOUTS, choose_weights, read_weight_map
 from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer

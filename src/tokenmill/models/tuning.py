@@ -14,8 +14,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import PurePath
 from typing import Any
 
-from tokenmill.checkpoint.index import MERGE_KEY, ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
 from tokenmill.errors import FormatError
+from tokenmill.run_folder.files.checkpoint_index import MERGE_KEY, ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
 
 __all__: list[str] = []
 

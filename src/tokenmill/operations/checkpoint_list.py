@@ -9,14 +9,14 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import TokenmillError
-from tokenmill.html.units import moment, size
 from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, compare_inputs, compare_used_options
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of, list_sibling_folders, skip_if_damaged
+from tokenmill.run_folder.reporting.units import moment, size
 from tokenmill.run_folder.secrets.declared import build_redactor
 
 __all__: list[str] = []

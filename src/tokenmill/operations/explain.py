@@ -22,13 +22,13 @@ from tokenmill.executors.activity import running_seconds
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor, launches_of
 from tokenmill.executors.run_state import JobStatus, job_status, read_progress
-from tokenmill.html.units import duration, moment
 from tokenmill.operations.lost_documents import find_loss
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_shard, folders_of, read_run
+from tokenmill.run_folder.reporting.units import duration, moment
 
 __all__ = ["Explanation", "explain", "explain_run"]
 

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import duration, rate
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.reading import excused_jobs
+from tokenmill.run_folder.reporting.units import duration, rate
 
 __all__ = ["overall_state", "state_label", "state_of_run"]
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html.units import counted
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

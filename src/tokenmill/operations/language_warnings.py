@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import InputError
-from tokenmill.html.units import counted
 from tokenmill.operations.funnel import list_configured_blocks
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["language_warnings"]
 

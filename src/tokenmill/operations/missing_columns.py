@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.errors import InputError
-from tokenmill.html.units import counted
 from tokenmill.operations.funnel import list_configured_blocks
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

@@ -32,10 +32,10 @@ from typing import Any
 
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Mail
-from tokenmill.html.units import counted, duration, hours, moment, price, printable
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.alerts.webhook import BusyError, RejectionError, UnconfirmedError, parse_url, post
 from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.reporting.units import counted, duration, hours, moment, price, printable
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import webhook_secrets
 from tokenmill.storage.retries import Backoff, read_retry_after

@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import counted, size
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label, time_left_label
 from tokenmill.operations.runs.remaining import estimate_run
 from tokenmill.operations.verify import Verification
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.reporting.units import counted, size
 
 __all__ = ["Display", "progress", "verify_progress"]
 

@@ -41,9 +41,9 @@ from tokenmill.run_folder.files.logs import read_log_end
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
+from tokenmill.run_folder.reporting.telemetry import Counters, is_warning
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
-from tokenmill.telemetry import Counters, is_warning
 
 __all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]
 

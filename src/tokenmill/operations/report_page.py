@@ -7,9 +7,6 @@ job, and finally the scheduler's details.
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import card, full_page
 from tokenmill.operations.report_sections.data import data_html
 from tokenmill.operations.report_sections.experiment import experiment_html
 from tokenmill.operations.report_sections.jobs import job_html
@@ -22,6 +19,9 @@ from tokenmill.operations.report_sections.results import (
 )
 from tokenmill.operations.report_sections.run_warnings import warnings_html
 from tokenmill.operations.report_sections.scheduler import folded_scheduler_html
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import card, full_page
 
 __all__: list[str] = []
 

@@ -16,8 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.html.units import counted, percent
-from tokenmill.inputs.other_runs import merge_command_of_run
+from tokenmill.executors.references.other_runs import merge_command_of_run
 from tokenmill.operations.curves.labels import PRETRAINING_LOSS_UNIT
 from tokenmill.operations.curves.stored import training_curves
 from tokenmill.operations.language_loss import language_loss_figures
@@ -38,9 +37,10 @@ from tokenmill.operations.tables import (
 from tokenmill.operations.training_outline import name_method
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.reporting.telemetry import is_warning
+from tokenmill.run_folder.reporting.units import counted, percent
 from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.run_folder.task.document_watch import LOST_FILES_TITLE, OTHER_FILES_TITLE, SKIPPED_TITLE
-from tokenmill.telemetry import is_warning
 
 __all__ = ["print_next", "print_results", "results_of"]
 

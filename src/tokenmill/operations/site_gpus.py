@@ -7,7 +7,7 @@ SLURM knows only the GPU type and the node features that the administrators have
 import re
 from collections.abc import Iterable
 
-from tokenmill.inputs.named_files import load_hardware, named_files
+from tokenmill.executors.references.named_files import load_hardware, named_files
 
 __all__: list[str] = []
 

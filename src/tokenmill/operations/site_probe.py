@@ -20,9 +20,9 @@ from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, witho
 from tokenmill.backends.slurm.policy.access import Charge, find_default_account, list_charges
 from tokenmill.base.environment import variable
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
-from tokenmill.html.units import counted
 from tokenmill.operations.site_gpus import list_matching_hardware
 from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["site_text"]
 

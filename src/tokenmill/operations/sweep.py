@@ -20,18 +20,18 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config.values import nearest
 from tokenmill.config.yaml_values import format_value
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.logged_steps import read_logged_steps
 from tokenmill.operations.seeds.groups import describe_verdict, group_seeds, is_seed
 from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob, recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs, folders_of, read_run
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = ["print_sweep", "summarise_sweep"]
 

@@ -12,7 +12,6 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill.executors.control.preview import JobPreview
-from tokenmill.html.units import counted, duration, hours, moment, price
 from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.cost import total
 from tokenmill.operations.funnel import list_content
@@ -20,6 +19,7 @@ from tokenmill.operations.job_labels import shards_done, time_left_label
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.files.events import Event
+from tokenmill.run_folder.reporting.units import counted, duration, hours, moment, price
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams
 
 __all__ = [

@@ -19,11 +19,11 @@ from rich.table import Table
 from rich.text import Text
 
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html.units import duration, hours, price, rate, si
 from tokenmill.operations.cost import total
 from tokenmill.operations.job_labels import rate_label, shards_done, state_label, tasks_label
 from tokenmill.operations.runs.remaining import done_share, estimate_run
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.reporting.units import duration, hours, price, rate, si
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, unfiltered
 
 __all__: list[str] = []

@@ -9,9 +9,9 @@ from dataclasses import asdict
 from typing import Any
 
 from tokenmill.executors.waiting.episodes import WaitEpisode
-from tokenmill.html.units import duration, si
 from tokenmill.operations.goodput import PARTS
 from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.reporting.units import duration, si
 
 __all__ = ["collect_events", "goodput_label", "goodput_rows", "progress_label"]
 

@@ -31,7 +31,6 @@ from typing import Any, NamedTuple
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
 from tokenmill.executors.launch import Executor
-from tokenmill.listing.input_files import InputFile
 from tokenmill.operations.idle import refuse_live
 from tokenmill.operations.passes.steps import StepItem, StepLoad, StepPart, StepRunner, pass_step
 from tokenmill.run_folder.files.checkpoint_requests import allow_skips
@@ -44,6 +43,7 @@ from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sources import Source, digest_of
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import find_earlier_calls, folders_of, is_whole_map
 from tokenmill.run_folder.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished

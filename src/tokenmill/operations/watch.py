@@ -30,7 +30,7 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.leases import Observer
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 __all__ = ["JobView", "Watcher", "plain"]
 

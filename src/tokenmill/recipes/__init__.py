@@ -51,7 +51,7 @@ other, the later one wins or the command is refused.
 [{'tokenizer': 'given-tokenizer'}]
 """
 
-from tokenmill.inputs.named_files import find
+from tokenmill.executors.references.named_files import find
 from tokenmill.recipes.building import check_packages, recipe_of_run
 from tokenmill.recipes.loading import (
     find_recipe,

@@ -18,12 +18,19 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import FormatError, InputError
-from tokenmill.inputs.finder import input_home
-from tokenmill.inputs.model_names import describe_commit
+from tokenmill.executors.references.finder import input_home
+from tokenmill.executors.references.model_names import describe_commit
 from tokenmill.recipes.robots import FOUND_INPUT, is_without_robots
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    State,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe

@@ -21,7 +21,7 @@ from tokenmill.evaluation.tasks.cache import fetch
 from tokenmill.evaluation.tasks.items import list_whole_files
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
-from tokenmill.inputs.finder import InputFinder, is_bare_name
+from tokenmill.executors.references.finder import InputFinder, is_bare_name
 from tokenmill.recipes.draft import JobValues, RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.jobs.job import Piece

@@ -39,10 +39,9 @@ from tokenmill.evaluation.tasks.manager import OTHERS, TaskManager
 from tokenmill.evaluation.tasks.own_files import TaskKinds, check_task_files, sort_task_files
 from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
+from tokenmill.executors.references.finder import InputFinder
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.inference.trained_prompt import PromptChoice, describe_unused, read_model_defaults
-from tokenmill.inputs.finder import InputFinder
-from tokenmill.listing.input_files import InputFile
 from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.recipes import stored_answer_jobs
 from tokenmill.recipes.benchmarks_config import (
@@ -54,13 +53,14 @@ from tokenmill.recipes.benchmarks_config import (
 )
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.record.fields import EDITION
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING
 from tokenmill.tokens.special import TOKENIZER_NAME

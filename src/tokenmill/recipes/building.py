@@ -14,7 +14,7 @@ from tokenmill.config import values, yaml_values
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.finder import InputFinder, check_files
+from tokenmill.executors.references.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 from tokenmill.recipes.given_inputs.hints import describe_inputs

@@ -11,12 +11,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
 from tokenmill.config.allowed_code import allow_imports, is_among
 from tokenmill.config.values import Place, check_value, wrong_value
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State, read_index, state_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, role_of_entry
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import Override, Place, parse_overrides
-from tokenmill.inputs.finder import HOME
+from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import is_built_in, role_of_entry

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.listing.options import SKIP_HELDOUT
-from tokenmill.listing.samples import name_newest_sample
+from tokenmill.recipes.block_defaults import find_new_defaults
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.inherited_prompts import find_prompt_source
-from tokenmill.recipes.keys.block_defaults import find_new_defaults
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.run_folder.listing.options import SKIP_HELDOUT
+from tokenmill.run_folder.listing.samples import name_newest_sample
 from tokenmill.run_folder.record.fields import EDITION
 
 __all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]

@@ -11,7 +11,6 @@ import logging
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config import yaml_values
 from tokenmill.config.user_functions import locate_function, names_function
 from tokenmill.errors import ConfigError
@@ -27,21 +26,22 @@ from tokenmill.evaluation.tasks.own_files import (
     refuse_harness_files,
     sort_task_files,
 )
+from tokenmill.executors.references.adapter_names import is_adapter
+from tokenmill.executors.references.finder import InputFinder, is_bare_name
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inference.trained_prompt import read_model_defaults
-from tokenmill.inputs.adapter_names import is_adapter
-from tokenmill.inputs.finder import InputFinder, is_bare_name
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.external_models import find_adapter_base, is_external
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.preflight import facts_of, tokens_needed
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.tokens.chat.defaults import PromptDefaults
 
 __all__: list[str] = []

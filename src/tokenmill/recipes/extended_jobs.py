@@ -17,7 +17,7 @@ from typing import Any
 from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place, Values
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.finder import HOME
+from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes.editions import EDITION, file_of_edition
 
 __all__: list[str] = []

@@ -8,7 +8,7 @@ import logging
 from dataclasses import replace
 
 from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 
 __all__: list[str] = []

@@ -15,10 +15,10 @@ from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.references.named_files import find, is_path, named_files
+from tokenmill.executors.references.task_limit import with_task_limits
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site, build_site
-from tokenmill.inputs.named_files import find, is_path, named_files
-from tokenmill.inputs.task_limit import with_task_limits
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.corpus.english_filters import refuse_english_filters
 from tokenmill.recipes.corpus.phone_languages import require_language_model
@@ -30,9 +30,9 @@ from tokenmill.recipes.external_models import (
     with_import_memory,
 )
 from tokenmill.recipes.flags.declared import list_presets, read_options
+from tokenmill.recipes.flags.outline import RecipeOutline
+from tokenmill.recipes.flags.short_keys import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.given_tokenizer import IMPORTER, replacing_inputs
-from tokenmill.recipes.keys.outline import RecipeOutline
-from tokenmill.recipes.keys.short import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.listed_inputs import concatenate_listed_inputs
 from tokenmill.recipes.mixture_targets import refuse_targets_in_sources
 from tokenmill.recipes.optional_jobs import choose_optional_jobs

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.run_results import find_tokenizer
-from tokenmill.listing.options import split_options
+from tokenmill.executors.references.run_results import find_tokenizer
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 
 __all__: list[str] = []

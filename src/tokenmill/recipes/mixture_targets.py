@@ -4,9 +4,9 @@ The small models would train on the text that judges them, so the weights would 
 """
 
 from tokenmill.errors import InputError
-from tokenmill.listing.locations import list_input
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.listing.locations import list_input
 
 __all__: list[str] = []
 

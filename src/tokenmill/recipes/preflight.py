@@ -20,9 +20,9 @@ from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.items import PREPARED, Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
-from tokenmill.listing.input_files import InputFile
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.files import load_tokenizer

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import has_index
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import InputChangedError, InputError
-from tokenmill.inputs.checkpoint_names import BEST, open_history, parse_step_name
+from tokenmill.executors.references.checkpoint_names import BEST, open_history, parse_step_name
+from tokenmill.run_folder.files.checkpoint_index import has_index
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run, locate_job_folder, parse_job_path
 from tokenmill.run_folder.history import TrainingHistory, is_superseded, parse_saved_step
 from tokenmill.run_folder.jobs.job import Recipe

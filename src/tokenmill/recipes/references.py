@@ -12,7 +12,7 @@ from typing import Any
 from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.finder import input_url
+from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 
 __all__ = ["resolve_input_references", "resolve_job_references"]

@@ -16,10 +16,8 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError, InputError
-from tokenmill.inputs.finder import HOME, InputFinder, check_files
-from tokenmill.inputs.model_digests import is_note
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import list_input
+from tokenmill.executors.references.finder import HOME, InputFinder, check_files
+from tokenmill.executors.references.model_digests import is_note
 from tokenmill.recipes.building import recipe_of_run
 from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
 from tokenmill.run_folder.graph import source_of
@@ -29,6 +27,8 @@ from tokenmill.run_folder.jobs.plan import Plan, load_header
 from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, ports_of, role_of_entry
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listings import is_large
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import STORED_PREFIX

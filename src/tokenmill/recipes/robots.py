@@ -10,10 +10,10 @@ from typing import Any
 
 from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.finder import input_url
-from tokenmill.inputs.robots_records import find_robots_records
+from tokenmill.executors.references.finder import input_url
+from tokenmill.executors.references.robots_records import find_robots_records
+from tokenmill.recipes.block_defaults import find_new_defaults
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.keys.block_defaults import find_new_defaults
 from tokenmill.recipes.overrides import ROBOTS_JOBS, apply_pending_overrides
 from tokenmill.run_folder.jobs.job import Job
 

@@ -15,9 +15,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import InputError
-from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.run_results import is_run_folder
-from tokenmill.listing.options import split_options
+from tokenmill.executors.references.other_runs import results_of
+from tokenmill.executors.references.run_results import is_run_folder
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.run_folder.files.paths import parse_output
 from tokenmill.run_folder.jobs.document_ends import (
@@ -28,6 +27,7 @@ from tokenmill.run_folder.jobs.document_ends import (
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import refuse_missing_removals
 

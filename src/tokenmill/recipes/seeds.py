@@ -10,12 +10,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
-from tokenmill.inputs.finder import input_url
-from tokenmill.inputs.run_results import open_result
+from tokenmill.executors.references.finder import input_url
+from tokenmill.executors.references.run_results import open_result
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in, role_of_entry
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tokenmill.config import yaml_values
-from tokenmill.inputs.finder import is_bare_name
+from tokenmill.executors.references.finder import is_bare_name
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.continued import (

@@ -14,15 +14,15 @@ from typing import Any
 from tokenmill.config.user_functions import locate_function, names_function
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.listing.split_names import find_split, find_untrained
 from tokenmill.recipes.draft import RecipeDraft
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.given_inputs.prompt_column import read_trained_columns
-from tokenmill.recipes.keys.outline import read_mapping
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import TASKS_OPTION
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.split_names import find_split, find_untrained
 
 __all__: list[str] = []
 

@@ -17,7 +17,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError, InputError
-from tokenmill.inputs.edits import with_recorded_edits
+from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.recipes import begun
 from tokenmill.recipes.editions import EDITION, file_of_edition
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions

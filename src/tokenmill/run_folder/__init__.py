@@ -14,7 +14,7 @@ The modules are layered. A line does not import from the lines above it::
 
 For example, planning a job cuts its input files into shards:
 
->>> from tokenmill.listing.input_files import InputFile
+>>> from tokenmill.run_folder.listing.input_files import InputFile
 >>> from tokenmill.run_folder.jobs.plan import cut
 >>> files = [InputFile(url="/in/a.jsonl", name="a.jsonl", num_bytes=250)]
 >>> for part in cut(files, target_bytes=100, split_files=True):

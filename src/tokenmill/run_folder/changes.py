@@ -1,8 +1,8 @@
 """Detect input files and user modules that changed after a job was planned.
 
 Input files are compared with the versions in the job's plan, and the user's modules with the digests stored
-in the job folder. ``inputs.edits`` decides what a command does about a change. A *fresh* job, which has no
-finished shard and no checkpoint, is simply planned again.
+in the job folder. ``references.edits`` decides what a command does about a change. A *fresh* job, which has
+no finished shard and no checkpoint, is simply planned again.
 """
 
 import contextlib
@@ -16,8 +16,6 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.listing.locations import list_input, read_pin
-from tokenmill.listing.repositories import commit_of
 from tokenmill.run_folder.files.paths import is_run, parse_job_path
 from tokenmill.run_folder.files.places import replace_paths
 from tokenmill.run_folder.graph import Node, content_key
@@ -26,6 +24,8 @@ from tokenmill.run_folder.jobs.plan import Plan, load_header
 from tokenmill.run_folder.jobs.ports import NAMED_INPUTS
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.locations import list_input, read_pin
+from tokenmill.run_folder.listing.repositories import commit_of
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import checksum_of, has_tag, is_same_version, size_of

@@ -4,7 +4,7 @@ A job's *identity* is a hash of everything that determines its output: its entry
 sharding. The job's folder is named after the identity, and the identities of its inputs are part of the hash.
 So changing an option gives a new folder to that job and to the jobs that read its output, while the other
 jobs keep their results. An *edit* is the digest of an input, a model or code that was modified in place. It
-is hashed too (see ``inputs.edits``).
+is hashed too (see ``references.edits``).
 
 ``lay_out`` computes the identities and writes nothing, so commands such as ``plan`` use it as well as the
 driver. Many helpers here make an existing job keep its identity after its run was moved or tokenmill was

@@ -27,7 +27,9 @@ from functools import cached_property
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import (
+from tokenmill.config.differences import find_differences
+from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.checkpoint_index import (
     INDEX_NAME,
     State,
     has_index,
@@ -37,8 +39,6 @@ from tokenmill.checkpoint.index import (
     state_of,
     step_folder,
 )
-from tokenmill.config.differences import find_differences
-from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run, parse_job_path
 from tokenmill.run_folder.holds import BEFORE_DECAY, read_holds

@@ -9,8 +9,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, list_steps, read_index, state_of, step_folder
 from tokenmill.errors import FormatError
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.starts import TrainingStart

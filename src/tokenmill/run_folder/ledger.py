@@ -39,8 +39,6 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths, list_input, read_pins, write_pins
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, is_reference, number_of
@@ -68,6 +66,8 @@ from tokenmill.run_folder.jobs.sources import (
     without_needless_tag,
 )
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import files_of_paths, list_input, read_pins, write_pins
 from tokenmill.run_folder.positions import check_same_files
 from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready

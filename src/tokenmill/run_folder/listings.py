@@ -2,7 +2,7 @@
 
 The plan of a job names each file that the job reads, with the file's version (see ``storage.versions``). An
 ``InputListing`` lists an input once, finds the changes against these plans, and returns the listing that the
-run continues with. ``inputs.edits`` decides what a command does about a change, and ``pins`` stores
+run continues with. ``references.edits`` decides what a command does about a change, and ``pins`` stores
 the result.
 
 The files of a small local input are hashed, so a file that was only touched or copied is no change. A file of
@@ -16,9 +16,6 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError, InputChangedError, InputError, NetworkError
-from tokenmill.listing import crawl
-from tokenmill.listing.locations import Listing, current_file, list_input, read_pins
-from tokenmill.listing.repositories import commit_of
 from tokenmill.run_folder.changes import (
     InputChange,
     compare_files,
@@ -31,6 +28,9 @@ from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.jobs.sources import without_needless_tag
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing import crawl
+from tokenmill.run_folder.listing.locations import Listing, current_file, list_input, read_pins
+from tokenmill.run_folder.listing.repositories import commit_of
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import size_of, with_checksum
 

@@ -6,7 +6,7 @@ any task. Versions are stored in two places::
     RUN/inputs/DIGEST.json   the pin: the URLs (with the commit, for the Hub), sizes and versions
     JOB/plan.jsonl           the version of every file, which readers check
 
-A command has chosen the listings before the driver starts (see ``inputs.edits``). For a recipe that comes
+A command has chosen the listings before the driver starts (see ``references.edits``). For a recipe that comes
 without this choice, the run keeps the files on which its work is based, and refuses other changes.
 """
 
@@ -19,13 +19,13 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import InputChangedError, StorageError
-from tokenmill.listing import crawl
-from tokenmill.listing.cache import forget_listings
-from tokenmill.listing.locations import Listing, read_pin, write_pins
 from tokenmill.run_folder.changes import KEPT_WORK, describe_changes, is_fresh, list_paths
 from tokenmill.run_folder.jobs.job import InputContents
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing import crawl
+from tokenmill.run_folder.listing.cache import forget_listings
+from tokenmill.run_folder.listing.locations import Listing, read_pin, write_pins
 from tokenmill.run_folder.listings import InputListing, select_repaired
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import has_tag, size_of, version_until

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputChangedError
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.job_records import JobRecords
 from tokenmill.run_folder.jobs.plan import Plan, load_header
 from tokenmill.run_folder.jobs.sources import Source
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.versions import is_same_version
 
 __all__: list[str] = []

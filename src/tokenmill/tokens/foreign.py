@@ -31,7 +31,7 @@ from numpy.typing import NDArray
 from tokenmill import storage
 from tokenmill.config import values
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.ranges import RangedFile, open_ranges
 from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME, parse_companion

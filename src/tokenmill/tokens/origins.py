@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from tokenmill import moved, storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.planning.estimate import InputOrigin
-from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.foreign import declaration_fix, split_input
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX, GrownTokenizer, NewTokens, add_tokens

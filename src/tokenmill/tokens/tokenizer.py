@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 
 from tokenmill import storage
 from tokenmill.base.internals import require_internal
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError, InputError, MissingExtraError
-from tokenmill.native.memory import release_freed_memory
 from tokenmill.storage.git_lfs import refuse_pointer
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.engine import (

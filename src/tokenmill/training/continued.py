@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, FixScope, FormatError, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import (
@@ -29,6 +28,14 @@ from tokenmill.executors.planning.estimate import (
     estimator,
 )
 from tokenmill.models.stored import find_model, read_model
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    State,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.run_folder.files.paths import is_job, locate_job_folder
 from tokenmill.run_folder.history import compare_options
 from tokenmill.run_folder.jobs.job import Job, Task

@@ -14,7 +14,7 @@ from typing import Protocol
 import torch
 
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import Number, Tracker
+from tokenmill.run_folder.reporting.telemetry import Number, Tracker
 from tokenmill.training.parallel_model import ParallelModel
 
 __all__ = ["Hook"]

@@ -8,10 +8,10 @@ subclass redeclares an option only to give it a different default.
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
-from tokenmill.checkpoint.index import NUM_KEPT_CHECKPOINTS
 from tokenmill.config.values import added, changed, check_range, plain
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_STEPS
+from tokenmill.run_folder.files.checkpoint_index import NUM_KEPT_CHECKPOINTS
 from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.option_effects import execution, fixed, learning, list_execution_options, measurement

@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import plain
 from tokenmill.errors import InputError
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.continued import changed_model, refuse_other_tokenizer
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import Group, gather_objects

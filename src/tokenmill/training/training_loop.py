@@ -30,7 +30,7 @@ from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
-from tokenmill.telemetry import NoTracker, Tracker
+from tokenmill.run_folder.reporting.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.callback_calls import CallbackCalls
 from tokenmill.training.compute_settings import collecting_together, compute_settings

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import Tracker
+from tokenmill.run_folder.reporting.telemetry import Tracker
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.heldout import heldout_note
 from tokenmill.training.monitoring.records import is_logged, measure_heldout, step_fields

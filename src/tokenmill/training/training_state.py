@@ -19,10 +19,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import plain
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task

@@ -16,7 +16,7 @@ from tokenmill.errors import TrainingError
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-from tokenmill.telemetry import Throttle
+from tokenmill.run_folder.reporting.telemetry import Throttle
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Stream

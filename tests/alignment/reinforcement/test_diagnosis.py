@@ -12,11 +12,11 @@ from tokenmill.alignment.reinforcement.diagnosis import ScoredBatch, describe_re
 from tokenmill.alignment.reinforcement.episodes import Episode
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.rewards import RewardSample, name_terms
+from tokenmill.cli.dashboard.query import Query
+from tokenmill.cli.dashboard.views.episodes import render_episodes
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes, write_episodes
-from tokenmill.ui.query import Query
-from tokenmill.ui.views.episodes import render_episodes
 
 SCRIPT = "<script>window.ran=1</script>"
 

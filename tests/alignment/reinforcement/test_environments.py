@@ -32,8 +32,8 @@ from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, sc
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode
 from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, InputError, TrainingError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import alone
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.tokens.files import load_tokenizer

@@ -23,9 +23,9 @@ import tokenmill
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.reinforcement.rewards import CheckerReward
 from tokenmill.alignment.reinforcement.teacher import score_by_teacher
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
+from tokenmill.models.checkpoint import tensor_files
 
 PYTHON = {"kind": "checker", "checker": "python", "column": "tests", "sandbox": {"allow": True}}
 JUDGE = {"kind": "judge", "endpoint": {"base_url": "http://127.0.0.1:9/v1", "model": "never asked"}}

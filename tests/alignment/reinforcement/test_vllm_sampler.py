@@ -34,8 +34,8 @@ from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.inference.vllm_config import VllmConfig, check_model
-from tokenmill.inputs.named_files import load_hardware
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.recipes import load_recipe

@@ -10,8 +10,8 @@ import torch
 from resumed_runs import open_last_state, tokenmill
 from safetensors.torch import load_file
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.resolving import resolve_model
+from tokenmill.models.checkpoint import tensor_files
 
 pytestmark = pytest.mark.not_quick
 

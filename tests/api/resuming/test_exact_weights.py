@@ -14,10 +14,10 @@ from resumed_runs import tokenmill as command
 from resumed_runs import write_inputs, write_recipe
 
 import tokenmill
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import IdentityError, InputError
+from tokenmill.executors.references.checkpoint_names import expand_all
 from tokenmill.inference.resolving import resolve_model
-from tokenmill.inputs.checkpoint_names import expand_all
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.history import TrainingHistory, is_superseded
 from tokenmill.run_folder.reading import read_run

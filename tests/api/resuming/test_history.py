@@ -17,8 +17,8 @@ from resumed_runs import (
     write_recipe,
 )
 
-from tokenmill.checkpoint.index import SCHEDULE_COUNTER
 from tokenmill.inference.resolving import resolve_model
+from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER
 from tokenmill.run_folder.holds import release_command_holds
 from tokenmill.run_folder.reading import folders_of
 

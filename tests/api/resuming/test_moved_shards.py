@@ -1,8 +1,8 @@
 """The comparison of token shards before a changed training job continues."""
 
 from tokenmill.api.resuming.obstacles import _is_same_file
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.input_files import InputFile
 
 
 def test_shard_that_was_overwritten_at_the_same_size_does_not_count_as_moved(tmp_path):

@@ -10,10 +10,10 @@ from tokenmill.data.filters.code_origin import CodeLicence, CodeLicenceConfig
 from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.data.source_files.licence_scope import FolderLicences, bears_on_licence, find_file_licence
-from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report_sections.protection import protection_figures
 from tokenmill.run_folder.jobs.plan import cut
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.listing.locations import files_of_paths
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 ISC = """Copyright (c) 2020 {}
 

@@ -23,11 +23,11 @@ from tokenmill.data.source_files import sources
 from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.listing.cache import listings
-from tokenmill.listing.locations import files_of_paths
-from tokenmill.listing.repositories import list_repositories
 from tokenmill.run_folder.changes import changed_inputs
 from tokenmill.run_folder.jobs.plan import cut
+from tokenmill.run_folder.listing.cache import listings
+from tokenmill.run_folder.listing.locations import files_of_paths
+from tokenmill.run_folder.listing.repositories import list_repositories
 from tokenmill.run_folder.reading import folders_of
 
 CODE = "def double(value):\n    return 2 * value\n"

@@ -26,7 +26,7 @@ from tokenmill.operations.repeating import begin_repetition, compare_results
 from tokenmill.operations.verify import repair, verify
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task, TaskStopped
-from tokenmill.telemetry import Counters, Report
+from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
 SIZE = 120
 HALVES = replace(workloads.CLUSTERS_DIVISION, min_bytes=1, shard_bytes=1, max_shards=2)

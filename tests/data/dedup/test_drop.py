@@ -8,8 +8,8 @@ import pytest
 from tokenmill.data.dedup.drop import DropDuplicates, domain_of
 from tokenmill.data.dedup.survivors import EARLIER, SURVIVES
 from tokenmill.data.document import Document
-from tokenmill.html import page
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting import page
+from tokenmill.run_folder.reporting.telemetry import Report
 
 
 def documents(count: int) -> list[Document]:

@@ -8,10 +8,10 @@ import pytest
 
 from tokenmill.data.dedup import bloom, minhash
 from tokenmill.data.dedup.bloom.merge import BloomMergeConfig, run_merge
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.jobs.job import Job, Sharding
 from tokenmill.run_folder.jobs.plan import make_plan
 from tokenmill.run_folder.jobs.workload import Workload, workload_of
+from tokenmill.run_folder.listing.input_files import InputFile
 
 DUMP_BYTES = 2.8e12
 """Filtered documents of a dump."""

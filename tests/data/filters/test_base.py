@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 
 class Short(Filter):

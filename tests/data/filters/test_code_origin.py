@@ -16,7 +16,7 @@ from tokenmill.data.filters.code_origin import (
 from tokenmill.data.filters.licence_names import KNOWN, find_id
 from tokenmill.errors import ConfigError
 from tokenmill.operations.report_sections.protection import protection_figures
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.reporting.telemetry import Counters
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ import yaml
 from tiny_encoder import tiny_encoder
 from tools.lib.tasks import new_task, port
 
-from tokenmill import encoders, recipes
-from tokenmill.data import pipeline
+from tokenmill import recipes
+from tokenmill.data import encoders, pipeline
 from tokenmill.data.document import Document
 from tokenmill.data.filters.encoder import EncoderClassifier, EncoderConfig
 from tokenmill.data.filters.model_languages import languages_in, model_card

@@ -22,8 +22,8 @@ from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.filters.where import Where, WhereConfig
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.listing.file_formats import FILE_FORMATS
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_formats import FILE_FORMATS
 
 Rows = Sequence[Mapping[str, Any]]
 Whole = Callable[..., tuple[Piece, ...]]

@@ -32,11 +32,11 @@ from tokenmill.data.wiki.pages import WikiPage, read_pages
 from tokenmill.data.wiki.site import WikiSite
 from tokenmill.errors import FormatError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.listing.locations import files_of_paths
 from tokenmill.operations.report import collect
 from tokenmill.recipes.budget.text import amount_of, reading_of
 from tokenmill.run_folder.jobs import plan
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task, Tolerance
+from tokenmill.run_folder.listing.locations import files_of_paths
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]

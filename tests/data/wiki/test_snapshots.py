@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes
+from tokenmill.api.training_summary.routes import InputRoute, list_routes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.training_summary.routes import InputRoute, list_routes
 
 pytestmark = pytest.mark.not_quick  # the extractor is compiled
 CONFIG = ReaderConfig(format="mediawiki")

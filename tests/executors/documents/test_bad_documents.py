@@ -23,9 +23,9 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.mpi.executor import MpiExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.base.jit import compiling
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.native import compiling
 from tokenmill.operations.explain import explain
 from tokenmill.operations.report import collect
 from tokenmill.operations.results import print_results

@@ -165,7 +165,7 @@ def test_pickling_error_names_the_variable_that_cannot_be_pickled():
         ("config:load_yaml", "dc7a0265a11c10b59271ab0c0f9347c9"),
         ("storage:FileInfo", "54ade68463bea27cfbb9640e20e04dac"),
         ("data.formats.html:is_html", "0095770aba5823ff384522d82869b7d6"),
-        ("html.units", "e437bc933d05eee26c46254fa2955317"),
+        ("run_folder.reporting.units", "e437bc933d05eee26c46254fa2955317"),
     ],
 )
 def test_digests_of_moved_tokenmill_objects_equal_their_stored_values(name, stored):

@@ -76,7 +76,10 @@ def test_code_snapshot_takes_precedence_over_the_working_directory_and_outlives_
     assert output(snapshot, home, code).split() == ["customized", "old", "second", str(MAX_DATA_BYTES + 1)]
     shutil.rmtree(home)
     assert output(snapshot, home, "import thawed; print(thawed.VALUE, thawed.words())") == "old first"
-    code = "from tokenmill.inputs.named_files import find; print(find('recipe', 'web', 'configs/recipes'))"
+    code = (
+        "from tokenmill.executors.references.named_files import find; "
+        "print(find('recipe', 'web', 'configs/recipes'))"
+    )
     assert output(snapshot, home, code).startswith(str(home.parent / "node"))
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.named_files import load_hardware, named_files
+from tokenmill.executors.references.named_files import load_hardware, named_files
 
 
 @pytest.mark.parametrize("name", sorted(named_files("configs/hardware")))

@@ -23,7 +23,7 @@ from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.saved_command import describe_command, save_command
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
-from tokenmill.inputs.named_files import named_files
+from tokenmill.executors.references.named_files import named_files
 from tokenmill.operations.site_probe import _hardware_setting
 from tokenmill.recipes.loading import read_portable_site
 from tokenmill.run_folder.graph import lay_out, write_run

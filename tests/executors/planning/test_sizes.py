@@ -10,12 +10,12 @@ from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.forecast import JobSize, granted_resources
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.plan import make_plan, sample
 from tokenmill.run_folder.jobs.sizes import expected_shards, leave_open, sized_resources
 from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.run_folder.listing.input_files import InputFile
 
 EXTRACTION = Workload(seconds_per_gb=1600)
 

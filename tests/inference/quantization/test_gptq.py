@@ -7,10 +7,10 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of
 
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.quantization.gptq import GptqConfig, run
 from tokenmill.kernels.gptq import nearest
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.training.checkpointing.pretrained import ModelExportConfig, run_export

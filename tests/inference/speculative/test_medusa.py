@@ -6,7 +6,6 @@ import pytest
 import torch
 from trained import TrainedModel
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -15,6 +14,7 @@ from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.speculative.drafts import check_vocabulary, load_draft
 from tokenmill.inference.speculative.medusa import PREFIX
 from tokenmill.inference.speculative.medusa_training import MedusaConfig, run
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -16,7 +16,6 @@ from tools.lib import alignment_jobs as jobs
 
 import tokenmill
 from tokenmill.api.model_options import ModelLoadOptions
-from tokenmill.checkpoint.tensor_files import INDEX_NAME, State
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
@@ -25,6 +24,7 @@ from tokenmill.inference.loading import load_model
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.inference.speculative.drafts import load_draft
+from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, State
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.serving.app import make_app

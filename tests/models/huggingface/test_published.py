@@ -19,9 +19,9 @@ from tools.lib.published_configs import (
 from tools.lib.tasks import new_task, port
 
 from tokenmill.alignment.adapters import LoraConfig, write_adapter
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import plain
 from tokenmill.errors import FormatError
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.continued import continued_model, describe_changes
 from tokenmill.models.experts import Experts
 from tokenmill.models.huggingface.convert import HfModel, hf_files

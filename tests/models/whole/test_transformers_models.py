@@ -31,7 +31,6 @@ from tokenmill.alignment.lora import adaptable_layers
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.reinforcement.sampling import build_policy_engine
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import allowed_code
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError
@@ -42,6 +41,7 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.checking.fast_paths import is_on
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.continued import changed_model
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.huggingface.router_losses import has_unbalanced_routers

@@ -14,12 +14,12 @@ import yaml
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
-from tokenmill.listing.input_files import InputFile
 from tokenmill.operations.planning.pilot import Measurement, _fit_line, pilot_recipe
 from tokenmill.operations.planning.prediction import _dedup_factor, predict
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.plan import sample as sample_files
 from tokenmill.run_folder.jobs.workload import Workload
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import folders_of
 
 PIPELINE = "tokenmill.data.pipeline.run"

@@ -11,13 +11,13 @@ from training_programs import MODEL
 from tokenmill import recipes, storage
 from tokenmill.alignment.stages import add_history
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
-from tokenmill.html.markdown import read_front_matter
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.reporting.markdown import read_front_matter
 from tokenmill.training.checkpointing import model_card
 from tokenmill.training.checkpointing.average import AverageConfig, run
 

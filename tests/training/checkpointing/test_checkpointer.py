@@ -10,8 +10,8 @@ from training_programs import MODEL, changed
 from training_runs import Inputs, files, metrics, one, steps, two
 
 import tokenmill
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import IdentityError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.training import parallel_model
 from tokenmill.training.checkpointing import checkpointer
 from tokenmill.training.parallel_config import ParallelConfig

@@ -15,11 +15,11 @@ from typer.testing import CliRunner
 from tokenmill import storage
 from tokenmill.api.passes.imported_files import list_source_problems
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.sources import STAMPS_NAME
 from tokenmill.cli import app
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.sources import STAMPS_NAME
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import HfModel, hf_files
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset

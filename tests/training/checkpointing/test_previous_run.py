@@ -10,11 +10,11 @@ from training_programs import CONFIG, changed
 from training_runs import Inputs, metrics, one, steps, two
 
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import index_digest
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import index_digest
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.training.loader import Loader
 

@@ -19,9 +19,9 @@ from training_runs import Inputs, files, metrics, one, steps, two
 
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.verify import repair, verify
 from tokenmill.run_folder.files.checkpoint_requests import allow_skips, allowed_skips
 from tokenmill.run_folder.files.events import read_events

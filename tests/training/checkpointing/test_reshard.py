@@ -10,7 +10,7 @@ from tools.lib.parity_runs import FOUR_RANKS, MODELS, TWO_RANKS, Case
 from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
-from tokenmill.checkpoint import tensor_files
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.mesh import Mesh
 
 ONE = Case(mesh=Mesh(), options={})

@@ -17,9 +17,9 @@ from tools.lib.ranks import pool, succeeded
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.errors import FormatError, IdentityError, StorageError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.checkpointing.checkpointer import RunIdentity, load

@@ -10,9 +10,9 @@ from tools.lib.ranks import pool, succeeded
 from training_programs import MODEL, task_for
 from training_runs import files, metrics, plots
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.table import entry_of

@@ -13,9 +13,9 @@ from torch.optim import swa_utils
 from training_programs import MODEL, one_world, task_for
 from training_runs import files, metrics
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.training.learner import build_learner
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.table import entry_of

@@ -21,7 +21,6 @@ from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel, MeanLikelihood
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import allowed_code
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
@@ -32,6 +31,7 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import folder_of
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameters import _generator, initialise
 from tokenmill.models.transformer import Transformer

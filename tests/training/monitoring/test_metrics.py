@@ -2,7 +2,7 @@
 
 import torch
 
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.training.monitoring.metrics import (
     add_to_report,
     format_log_line,

@@ -14,11 +14,11 @@ from training_runs import Inputs, files, metrics, one, steps
 from typer.testing import CliRunner
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
 from tokenmill.cli import app
 from tokenmill.cli import checkpoint as checkpoint_command
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, pending_saves, request_save
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.files.training_status import read_training_statuses

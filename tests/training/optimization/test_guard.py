@@ -9,8 +9,8 @@ import pytest
 from training_programs import changed
 from training_runs import Inputs, metrics, one, steps
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError, TrainingError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.training.loader import Loader
 from tokenmill.training.optimization.clipping import gradient_norm
 from tokenmill.training.optimization.guard import Guard, GuardConfig

@@ -7,8 +7,8 @@ import torch
 from training_programs import MODEL, changed, one_world
 from training_runs import files, one
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import ConfigError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.parallel import whole_matrices
 from tokenmill.training.optimization.muon import orthogonalise

@@ -16,7 +16,7 @@ from tokenmill.api.estimates import fit_recipe
 from tokenmill.config import values
 from tokenmill.executors.attempt import TaskPosition, run_attempt
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources

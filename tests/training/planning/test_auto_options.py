@@ -8,8 +8,8 @@ import torch
 from training_programs import changed
 from training_runs import Inputs, files, one
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, TRITON_PATHS, off_now
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.training.learner import Learner
 
 

@@ -10,7 +10,7 @@ from tools.lib.parity_runs import MODELS, MTP_MODELS, TWO_RANKS
 from tools.lib.ranks import pool, succeeded
 
 from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate
-from tokenmill.inputs.named_files import load_hardware, named_files
+from tokenmill.executors.references.named_files import load_hardware, named_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World

@@ -23,7 +23,7 @@ from tokenmill.config import values
 from tokenmill.errors import ConfigError, GpuMemoryError, JobError
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
 from tokenmill.executors.nodes.suspects import StepEnd, find_cause
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.evidence.failures import error_class, grow_resources, quarantine_reason
 from tokenmill.run_folder.jobs.job import Resources

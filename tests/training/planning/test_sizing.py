@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from training_programs import task_for, write_tokens
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.families import family_of
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig

@@ -23,8 +23,8 @@ from tools.lib.meter import KEEP_FREED_MEMORY, ONE_THREAD
 from tools.lib.program import ROOT, Row, new_row
 from tools.lib.runs import output_files
 
-from tokenmill.checkpoint.index import read_index, state_of
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import read_index, state_of
 from tokenmill.run_folder.ledger import JobFolder
 
 MODES = {"eager": False, "compiled": True}

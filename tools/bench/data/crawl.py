@@ -20,7 +20,7 @@ from pathlib import Path
 from tools.bench.data.frame import Bench
 from tools.lib.program import shared_data
 
-from tokenmill.sample_data.warc import Page, response_record
+from tokenmill.recipes.sample_data.warc import Page, response_record
 
 PACKAGES = (
     "postgresql-doc-15",

@@ -10,6 +10,7 @@ from unittest import mock
 from tools.bench.dump.workloads import DUPLICATE_SHARE, NUM_CLUSTER_SHARDS, RECORD_STEPS, Measurement, load
 from tools.lib.program import Row, new_row, timed_row
 
+from tokenmill.api.training_summary.steps import DOMAINS_SHARE, count_domain_parts
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.preview import JobPreview, preview_recipe
 from tokenmill.executors.planning.forecast import with_full_workload
@@ -18,7 +19,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.operations.passes.steps import StepLoad, plan_jobs
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import estimate_folder_scratch
-from tokenmill.training_summary.steps import DOMAINS_SHARE, count_domain_parts
 
 NUM_DUMPS = 10
 DUMP_BYTES = 82 * 10**12

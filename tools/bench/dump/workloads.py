@@ -24,6 +24,7 @@ from tools.lib.tasks import new_task, piece_of
 
 from tokenmill import cli, recipes, storage
 from tokenmill.api.passes.runner import PassPlace
+from tokenmill.api.training_summary.pretraining import PretrainingCount
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.dedup import clusters, minhash, sweeps
 from tokenmill.data.dedup.clusters.stages import SharedStages
@@ -43,7 +44,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe, Sharding, Task
 from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.training_summary.pretraining import PretrainingCount
 
 PAGE_CHARACTERS = 2500
 NUM_PAGES = 1000

@@ -15,7 +15,7 @@ Results:
 - With a straggler that is 20 times slower than 15 other workers, a job takes 1.05 to 1.10 times as long.
 
 If over 5 % of 20,000 simulated tasks die, the makespan is 1.14 times as long, or 1.02 to 1.23 over five seeds
-(`pytest -s -k killed_tasks_slow tests/simulation`).
+(`pytest -s -k killed_tasks_slow tests/operations/simulation`).
 """
 
 import argparse

@@ -14,7 +14,7 @@ from tools.lib.cluster import running_cluster
 from tools.lib.program import TOKENMILL, TOOLS
 from tools.lib.runs import VARIABLES, driver_environment, run_cli, wait_until, write_yaml
 
-from tokenmill.sample_data.warc import Page, write_file
+from tokenmill.recipes.sample_data.warc import Page, write_file
 
 _NUM_SHARDS = 2100
 """Enough for all kinds of records to be folded while the job runs."""

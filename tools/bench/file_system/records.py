@@ -30,12 +30,12 @@ from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.executors.sites.site import Site
-from tokenmill.listing.input_files import InputFile
 from tokenmill.operations.watch import Watcher
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Shard, Sharding
 from tokenmill.run_folder.jobs.plan import cut, dump_plan
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.quota.journals import JournalWriter
 
 NUM_WORKERS = 20_000

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tools.lib.program import ROOT
 
 import tokenmill
-from tokenmill.native.folders import user_cache
+from tokenmill.base.jit.folders import user_cache
 
 STRACE = ("strace", "-f", "--seccomp-bpf", "-qq", "-ttt", "-y", "-e", "trace=%file,getdents64,fsync", "-o")
 """The name of the trace and the command follow."""

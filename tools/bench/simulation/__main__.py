@@ -30,11 +30,11 @@ from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.sites.site import Site
+from tokenmill.operations.simulation.scenario import Durations, Faults, JobWorkload, Machines, Scenario
+from tokenmill.operations.simulation.simulate import simulate
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.simulation.scenario import Durations, Faults, JobWorkload, Machines, Scenario
-from tokenmill.simulation.simulate import simulate
 
 NUM_TASKS = 16
 NUM_SHARDS = 200

@@ -15,9 +15,9 @@ from tools.lib.program import ROOT, TOKENMILL
 from tools.lib.runs import write_yaml
 from tools.lib.tasks import new_task
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.config import values
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer

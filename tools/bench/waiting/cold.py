@@ -25,7 +25,7 @@ from tokenmill.data.heldout import is_heldout
 from tokenmill.evaluation.scoring import HeldoutText, score_texts
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import load_model
-from tokenmill.sample_data.archives import load_sources, small
+from tokenmill.recipes.sample_data.archives import load_sources, small
 
 HELDOUT_SHARE = 0.05
 """As in the recipe ``quickstart``. The pages are chosen by their ids, so both sides hold out the same."""

@@ -21,7 +21,7 @@ from tools.compare.pretrained.families import FAMILIES, options_of
 from tools.lib.alignment_jobs import Files, files, run_job, small_inputs, write_model
 from tools.lib.program import ROOT, new_parser, new_row, report, work_folder
 
-from tokenmill.checkpoint.tensor_files import open_pieces
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

@@ -28,11 +28,11 @@ from tools.lib.runs import job_spec, write_yaml
 import tokenmill
 from tokenmill.alignment.examples import Examples, tokenizer_sha256_of
 from tokenmill.alignment.model import ExampleModel
-from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import folder_of, load_model
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Piece

@@ -21,9 +21,9 @@ from tools.compare.coordinate_check.model import MODELS, measure, slope, with_mu
 from tools.lib.program import Row, new_parser, new_row, report
 from tools.lib.runs import print_versions
 
-from tokenmill.html import svg
-from tokenmill.html.markup import Html
-from tokenmill.html.page import card, full_page
+from tokenmill.run_folder.reporting import svg
+from tokenmill.run_folder.reporting.markup import Html
+from tokenmill.run_folder.reporting.page import card, full_page
 
 MAX_SLOPE = 0.1
 """Largest slope that counts as none."""

@@ -16,7 +16,7 @@ from tools.lib.program import shared_data
 from tools.lib.quickstart_input import prepare
 
 from tokenmill.errors import InputError
-from tokenmill.sample_data.archives import load_sources
+from tokenmill.recipes.sample_data.archives import load_sources
 
 SUITE = shared_data() / "eval/suite"
 ASKS: Mapping[str, Mapping[str, Any]] = {

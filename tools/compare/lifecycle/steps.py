@@ -36,8 +36,8 @@ from tools.compare.lifecycle.judges import (
 )
 from tools.lib.runs import job_spec, write_yaml
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.loading import folder_of, tokenizer_of
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

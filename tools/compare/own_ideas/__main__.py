@@ -30,8 +30,8 @@ from tools.lib.runs import (
 )
 from tools.lib.wheel import install
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.yaml_values import load_yaml
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.reading import folders_of
 
 EXAMPLE = ROOT / "tests/examples/own_ideas"

@@ -19,7 +19,7 @@ from tools.lib.program import Row, new_parser, new_row, report
 from tools.lib.ranks import pool, succeeded
 from tools.lib.runs import print_versions
 
-from tokenmill.inputs.named_files import load_hardware
+from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh

@@ -38,9 +38,9 @@ from tools.lib.runs import (
 
 import tokenmill
 from tokenmill.data import tokenize
+from tokenmill.recipes.sample_data.warc import Page, pack
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.sample_data.warc import Page, pack
 
 WORDS = {f"qzx{letter}jv": f"https://garbage.example/{letter}" for letter in string.ascii_lowercase[:20]}
 LAYOUTS = {"dp2": {}, "pp2": {"pp": 2}}

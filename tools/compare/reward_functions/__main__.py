@@ -19,8 +19,8 @@ from tools.lib.alignment_jobs import files, metrics_of, run_job, write_rows
 from tools.lib.program import new_parser, new_row, report, work_folder
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 

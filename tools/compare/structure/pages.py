@@ -10,7 +10,7 @@ from typing import Any
 
 from tools.lib.extraction_pages import MANUALS, read_manuals
 
-from tokenmill.sample_data.warc import Page, pack
+from tokenmill.recipes.sample_data.warc import Page, pack
 
 PAGE_BYTES = range(4_000, 150_000)
 HELDOUT = {

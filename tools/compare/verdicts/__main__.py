@@ -48,9 +48,9 @@ from tools.compare.verdicts.truth import measure_right, pretrain
 from tools.lib.alignment_jobs import Files, files, run_task, write_rows
 from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
 from tokenmill.errors import TokenmillError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.recipes.loading import load_recipe

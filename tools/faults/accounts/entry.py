@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tokenmill.native.folders import node_folder
+from tokenmill.base.jit.folders import node_folder
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 

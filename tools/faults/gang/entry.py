@@ -12,8 +12,8 @@ from typing import Any, Literal
 from tools.lib import injection
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import State
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train

@@ -12,7 +12,7 @@ from tools.lib.program import ROOT, Row
 from tools.lib.quickstart_input import prepare
 from tools.lib.runs import PROCESSES, manifest_checksums, slurm_options, write_yaml
 
-from tokenmill.sample_data.archives import load_sources
+from tokenmill.recipes.sample_data.archives import load_sources
 
 STEPS, SAVE_STEPS, RANKS = 60, 10, 4
 EVERY_FILE, MAX_ITEMS = 4, 40

@@ -21,12 +21,12 @@ from tokenmill.alignment.configs import LoraConfig, TuningConfig
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import Role
-from tokenmill.checkpoint import tensor_files
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.loading import folder_of, lone_world
 from tokenmill.kernels.checking.fast_paths import in_plain_mode
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.kernels.cpu.memory import keep_freed_memory
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.training.first_step import blocks, check, passes
 
 _IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"

@@ -25,7 +25,7 @@ from tools.lib.runs import (
 )
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from tokenmill.checkpoint.tensor_files import open_folder
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.run_folder.reading import folders_of
 
 COMMAND = ("run", "smollm3-whole", "--laptop")

@@ -42,8 +42,8 @@ from tools.lib.runs import (
 )
 
 from tokenmill import recipes
-from tokenmill.checkpoint import tensor_files
 from tokenmill.errors import TokenmillError
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.ledger import JobFolder
 

@@ -18,7 +18,7 @@ import numpy as np
 from tools.lib.fuzzing.generators import Shape, Target, draw_input, draw_shape
 from tools.lib.program import peak_bytes
 
-from tokenmill import native
+from tokenmill.base import jit
 from tokenmill.errors import TokenmillError
 
 MAX_CPU_SECONDS = 30
@@ -33,12 +33,12 @@ _MAX_DOUBLING = 2.8
 _MAX_ADDED_BYTES = 2 << 30
 
 
-@native.compiled_lean
+@jit.compiled_lean
 def _read_item(values: Any, index: int) -> Any:
     return values[index]
 
 
-@native.compiled
+@jit.compiled
 def _read_beyond(values: Any) -> Any:
     return _read_item(values, len(values))
 

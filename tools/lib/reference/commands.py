@@ -14,11 +14,11 @@ from tokenmill.api.arguments import DRY_RUN
 from tokenmill.api.placement import _EXECUTORS
 from tokenmill.backends.controllers import KINDS
 from tokenmill.cli import COMMANDS, app
+from tokenmill.cli.editing.lookup import SECTIONS
 from tokenmill.cli.parsing.other_commands import SAME_COMMANDS
 from tokenmill.cli.parsing.vocabulary import EXAMPLES
 from tokenmill.cli.parsing.words import find_other_names
 from tokenmill.data.pipeline import BlockConfig
-from tokenmill.editing.lookup import SECTIONS
 from tokenmill.evaluation.tasks.suites import SUITES
 
 _COMMON_OPTIONS = ("--json", "--quiet", "--debug")

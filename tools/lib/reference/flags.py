@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 
 from tokenmill.recipes.flags.built_in import BUILT_IN
+from tokenmill.recipes.flags.standard import INPUT_OPTIONS, RESOURCE_OPTIONS, STANDARD_OPTIONS, StandardOption
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.standard import INPUT_OPTIONS, RESOURCE_OPTIONS, STANDARD_OPTIONS, StandardOption
 
 _HEAD = """# Flags of recipes
 

@@ -14,11 +14,11 @@ from typing import Any
 from tools.lib.reference.markdown import format_code, format_table, format_text, join_blocks
 from tools.lib.reference.shared_options import OptionGroup, OptionTables, Row
 
+from tokenmill.cli.editing.docstrings import summarize
+from tokenmill.cli.editing.keys import describe_type, format_default
 from tokenmill.config.values import load_entry
 from tokenmill.data.pipeline import BLOCKS, BlockConfig
-from tokenmill.editing.docstrings import summarize
-from tokenmill.editing.keys import describe_type, format_default
-from tokenmill.recipes.keys.schema import Schema
+from tokenmill.recipes.flags.key_schema import Schema
 
 _LEGEND = "A key without a default must be given."
 _INTRODUCTIONS = {

@@ -11,14 +11,14 @@ from typing import Any
 
 import tokenmill
 from tokenmill import moved
+from tokenmill.cli.editing.schema_builder import SchemaBuilder
 from tokenmill.config.values import load_entry
-from tokenmill.editing.schema_builder import SchemaBuilder
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.extended_jobs import list_shipped_entries
 from tokenmill.recipes.flags.declared import RecipeOption
-from tokenmill.recipes.keys.schema import Schema, build_case, refer_to, referred_name
+from tokenmill.recipes.flags.key_schema import Schema, build_case, refer_to, referred_name
 from tokenmill.recipes.new_tokens import NewTokensConfig
 from tokenmill.recipes.sweep.section import SweepOptions
 from tokenmill.run_folder.jobs.job import Job

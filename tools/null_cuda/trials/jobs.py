@@ -20,8 +20,6 @@ from tools.null_cuda.trials.catalogue import SETUPS
 from tools.null_cuda.trials.injection import Fault, Injector
 
 from tokenmill.alignment.examples import SPLITS, Answer, Example, open_output
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.config import values
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
@@ -29,6 +27,8 @@ from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 from tokenmill.kernels.checking.verdicts import CheckVerdict
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh

@@ -8,9 +8,14 @@ input ``heldout_rows`` (``--eval-data``), or else from the data set's validation
 from collections.abc import Sequence
 
 from tokenmill.errors import InputError
-from tokenmill.listing.split_names import HELDOUT_SPLITS, find_split, find_untrained, join_file_names
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.ledger import open_job_folder
+from tokenmill.run_folder.listing.split_names import (
+    HELDOUT_SPLITS,
+    find_split,
+    find_untrained,
+    join_file_names,
+)
 from tokenmill.storage import paths
 
 __all__: list[str] = []

@@ -22,10 +22,10 @@ from tokenmill.data.dedup.clusters.stages import Letters, SharedStages, StageMai
 from tokenmill.data.readers import Account
 from tokenmill.data.source_names import find_listed_sources, list_entries, name_listed_sources, name_top
 from tokenmill.errors import ConfigError, FormatError, InputError
-from tokenmill.listing.split_names import find_untrained
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files, open_job_folder
+from tokenmill.run_folder.listing.split_names import find_untrained
 from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.shuffling import key_of

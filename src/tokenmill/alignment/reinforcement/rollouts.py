@@ -36,7 +36,6 @@ from tokenmill.alignment.reinforcement.rewards import MODEL_INPUT, TOKENIZER_INP
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample_part
 from tokenmill.alignment.reinforcement.vllm_sampler import check_vllm, estimate_vllm, sample_with_vllm
 from tokenmill.alignment.session import Session, load_dated_tokenizer
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config import values
 from tokenmill.errors import ConfigError, GangError, InputError, JobError, TokenmillError
 from tokenmill.evaluation.grading.sandbox import check_no_refusals
@@ -56,6 +55,7 @@ from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import VllmServer
 from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide

@@ -19,7 +19,6 @@ from tokenmill.alignment.reinforcement.multi_turn.episode_pool import Turn
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, run_episodes
 from tokenmill.base import system
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError, EndpointError, TokenmillError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -31,6 +30,7 @@ from tokenmill.executors.planning.estimate import (
 from tokenmill.inference.generation.sampling import uniform
 from tokenmill.inference.vllm_config import VllmConfig, check_model
 from tokenmill.inference.vllm_server import SampledTokens, TokenRequest, VllmServer
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.origins import config_at, naming_job
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -23,7 +23,6 @@ from tokenmill.alignment.task_metrics.tasks import (
 )
 from tokenmill.alignment.verdict import probes
 from tokenmill.alignment.verdict.evidence import SelectingMetric
-from tokenmill.checkpoint.index import TUNING_KEY
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.evaluation.analysis.signal import LOWER_IS_BETTER
 from tokenmill.evaluation.backend import EvaluationRanks, ModelBackend, add_prompts
@@ -36,6 +35,7 @@ from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.trained_prompt import read_job_defaults
 from tokenmill.parallel.collectives import gather_objects
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.tokens.prompts import prompt_ids
 
 __all__: list[str] = []

@@ -10,8 +10,8 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import write_weights
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import has_index
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import has_index
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job

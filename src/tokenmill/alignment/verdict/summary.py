@@ -20,8 +20,8 @@ from tokenmill.alignment.verdict.wording import (
     format_interval,
     list_doubts,
 )
-from tokenmill.checkpoint.tensor_files import State
 from tokenmill.config.values import plain
+from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
 from tokenmill.run_folder.history import TrainingHistory

@@ -25,7 +25,7 @@ from tokenmill.alignment.verdict.scores import (
     Scores,
     compare,
 )
-from tokenmill.html.units import counted
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

@@ -1,6 +1,6 @@
 """Detect that a Python object passed to ``tokenmill.run`` differs from that of the previous call.
 
-This applies the rule of ``inputs.edits`` for edited files to objects: dependent jobs run again, but an
+This applies the rule of ``references.edits`` for edited files to objects: dependent jobs run again, but an
 unfinished training job starts over only with the user's consent. A changed object shows as a different digest
 in its stored path.
 """
@@ -13,7 +13,7 @@ from tokenmill import storage
 from tokenmill.api.objects.store import DIGEST_DIGITS
 from tokenmill.config.values import plain
 from tokenmill.errors import InputChangedError
-from tokenmill.inputs.edits import with_recorded_edits
+from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.run_folder.changes import is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.graph import lay_out

@@ -20,8 +20,8 @@ from tokenmill.api.objects.store import ObjectStore
 from tokenmill.config.yaml_values import load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import name_input_flags, read_options
-from tokenmill.recipes.keys.outline import RecipeOutline
-from tokenmill.recipes.keys.standard import find_standard_name
+from tokenmill.recipes.flags.outline import RecipeOutline
+from tokenmill.recipes.flags.standard import find_standard_name
 
 __all__: list[str] = []
 

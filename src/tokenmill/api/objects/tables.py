@@ -21,9 +21,9 @@ import orjson
 
 from tokenmill.api.objects.json_rows import build_empty_error, describe_rows
 from tokenmill.api.objects.store import ObjectFiles
+from tokenmill.base.extras import optional
 from tokenmill.config.yaml_values import name_type
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.native import optional
 from tokenmill.tokens.chat.row_formats import without_nulls
 
 __all__: list[str] = []

@@ -96,7 +96,7 @@ def summarize_training(
     """Collect the facts about the data that a model was trained on."""
     # The imports here and below are deferred because they need the extra `text`, and `verify` must work
     # without it.
-    from tokenmill.training_summary.facts import SummaryRequest, collect_facts, measure_summary
+    from tokenmill.api.training_summary.facts import SummaryRequest, collect_facts, measure_summary
 
     request = SummaryRequest(run_url=place.run_url, job=job, step=step, is_sme=sme, all_domains=all_domains)
     if place.options.plan:

@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import Iterator
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index
-from tokenmill.checkpoint.sources import SourceReader
 from tokenmill.errors import TokenmillError
+from tokenmill.models.checkpoint.sources import SourceReader
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []

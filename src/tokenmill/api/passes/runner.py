@@ -43,7 +43,6 @@ from tokenmill.executors.control.polling import RunObserver
 from tokenmill.executors.control.trust import TRUST_OPTION, confirm_run
 from tokenmill.executors.launch import Executor, is_queued
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.html import units
 from tokenmill.operations.billing.text import print_bill
 from tokenmill.operations.passes.folders import PassFolder, check_writable, list_passes, name_pass
 from tokenmill.operations.passes.steps import (
@@ -68,6 +67,7 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import list_job_folders
+from tokenmill.run_folder.reporting import units
 from tokenmill.storage.beneath import LinkError
 
 __all__: list[str] = []

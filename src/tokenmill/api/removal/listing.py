@@ -20,12 +20,12 @@ from tokenmill.data.removal.journal import list_deleted
 from tokenmill.data.removal.request import Request
 from tokenmill.data.removal.scan import ScanResult, select_unseen_wholes
 from tokenmill.data.removal_rules.record import Removal, read_removals
-from tokenmill.html.units import counted
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import JobPath, split_job_url
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.output_files import list_output_files
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []

@@ -25,10 +25,10 @@ from tokenmill.api.resuming.extension import (
 )
 from tokenmill.api.resuming.obstacles import find_obstacle
 from tokenmill.base.environment import variable
-from tokenmill.checkpoint.index import NEWEST_NAME, known_steps, step_folder
 from tokenmill.errors import ConfigError, FormatError, StorageError
 from tokenmill.executors.control.trust import is_at_terminal
-from tokenmill.inputs.checkpoint_names import find_step
+from tokenmill.executors.references.checkpoint_names import find_step
+from tokenmill.run_folder.files.checkpoint_index import NEWEST_NAME, known_steps, step_folder
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.history import (

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
-from tokenmill.checkpoint.index import SCHEDULE_COUNTER, State
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, FormatError
+from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import NOT_SET, SavedStep, TrainingHistory, compare_options
 from tokenmill.run_folder.jobs.job import Job

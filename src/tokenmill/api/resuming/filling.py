@@ -14,15 +14,15 @@ from tokenmill.api.resuming.branches import find_training_to_take_back, has_same
 from tokenmill.api.saved_command import read_recipe_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
-from tokenmill.html.units import counted
-from tokenmill.recipes.keys.outline import read_mapping
-from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
+from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.flags.short_keys import expand_overrides, preview_overrides
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

@@ -15,7 +15,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.changes import predict_continued_step, shorten
 from tokenmill.api.resuming.extension import build_config, describe_jump, select_loop_options
-from tokenmill.checkpoint.index import INDEX_NAME, State, read_index, state_of
 from tokenmill.config.differences import find_differences, flatten, join_keys
 from tokenmill.config.values import plain
 from tokenmill.config.yaml_values import Override
@@ -23,6 +22,7 @@ from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.models.continued import changed_model, without_origin
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State, read_index, state_of
 from tokenmill.run_folder.files.paths import has_manifest, is_job, is_run
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.history import NOT_SET, TrainingHistory, list_saved_steps

@@ -7,13 +7,13 @@ from tokenmill import moved, storage
 from tokenmill.api.changes import shorten
 from tokenmill.api.resuming.extension import build_config, predict_num_steps, select_loop_options
 from tokenmill.errors import TokenmillError
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import Node, content_key, lay_out
 from tokenmill.run_folder.history import SavedStep, compare_options
 from tokenmill.run_folder.jobs.job import Piece, Recipe
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.versions import checksum_of, has_tag, is_same_version
 from tokenmill.training.option_effects import find_effect

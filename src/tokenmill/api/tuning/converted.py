@@ -11,8 +11,8 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reading import read_run
 
 if TYPE_CHECKING:
-    from tokenmill.checkpoint.index import State
     from tokenmill.models.tuning import Tuning
+    from tokenmill.run_folder.files.checkpoint_index import State
 
 __all__: list[str] = []
 

@@ -17,14 +17,14 @@ from tokenmill import storage
 from tokenmill.api.options import print_warning
 from tokenmill.config import yaml_values
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import is_local_input
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Task
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import is_local_input
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 
 if TYPE_CHECKING:

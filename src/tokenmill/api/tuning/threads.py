@@ -16,8 +16,8 @@ from tokenmill.base import system
 from tokenmill.base.environment import variable
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
-from tokenmill.recipes.keys.written import find_origin, has_value, is_overridden
+from tokenmill.recipes.flags.short_keys import expand_overrides, preview_overrides
+from tokenmill.recipes.flags.written import find_origin, has_value, is_overridden
 from tokenmill.recipes.references import resolve_job_references
 from tokenmill.run_folder.changes import is_fresh
 from tokenmill.run_folder.files.paths import has_manifest, is_job

@@ -44,9 +44,9 @@ from tokenmill.executors.machine_gpus import GpuPool
 from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.executors.task_process import VISIBLE_GPUS, allocated_tasks
-from tokenmill.html.units import counted
 from tokenmill.run_folder.files.logs import RunLog
 from tokenmill.run_folder.jobs.job import Job
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.storage.beneath import open_unless_link
 
 __all__ = ["MpiExecutor"]

@@ -33,11 +33,11 @@ from tokenmill.backends.pool.preload import (
 )
 from tokenmill.base import system
 from tokenmill.base.environment import set_defaults, variables
+from tokenmill.base.jit.folders import use_node_caches
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import worker  # noqa: F401 (every fork needs it, so the server imports it at once)
 from tokenmill.executors.main_module import names_in_main, start_process
 from tokenmill.executors.task_process import load_secrets
-from tokenmill.native.folders import use_node_caches
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job

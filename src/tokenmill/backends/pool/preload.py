@@ -26,14 +26,14 @@ from tokenmill.base import system
 from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import variables
 from tokenmill.base.internals import has_internal
+from tokenmill.base.jit import ahead
+from tokenmill.base.jit.cache import preload_kernels, start_numba
 from tokenmill.config import values
 from tokenmill.executors.frozen.modules import list_code_names
-from tokenmill.listing.input_files import InputFile
-from tokenmill.native import ahead
-from tokenmill.native.cache import preload_kernels, start_numba
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import read_run
 
 __all__: list[str] = []

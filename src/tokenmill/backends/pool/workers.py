@@ -26,6 +26,7 @@ from tokenmill.backends.pool.preload import exit_task, fork
 from tokenmill.backends.pool.task import PoolMember
 from tokenmill.base import system
 from tokenmill.base.environment import variable
+from tokenmill.base.jit.folders import use_node_caches
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition, mark_unread_once
@@ -33,7 +34,6 @@ from tokenmill.executors.control.postmortem import mark_lost
 from tokenmill.executors.leasing import await_plan
 from tokenmill.executors.machine_gpus import GpuIds
 from tokenmill.executors.stop import Stop
-from tokenmill.native.folders import use_node_caches
 from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.leases import Heartbeat
 from tokenmill.run_folder.ledger import JobFolder

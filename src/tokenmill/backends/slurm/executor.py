@@ -75,11 +75,11 @@ from tokenmill.executors.sites.billing import Quote
 from tokenmill.executors.sites.container import HostView, missing_image, other_form, write_wrapper
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.submissions import QueueAnswer, controllers_of, submission_of
-from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
 

@@ -14,8 +14,8 @@ from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.config.values import nearest, unknown
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.html.units import counted
-from tokenmill.inputs.shell_paths import expand_local_path
+from tokenmill.executors.references.shell_paths import expand_local_path
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.messages import template_options
 
 __all__ = ["COMMANDS", "SETTINGS", "handle_input", "is_command", "is_open_block"]

@@ -10,7 +10,7 @@ from typing import TextIO
 import typer
 from rich.cells import cell_len
 
-from tokenmill.html.units import printable
+from tokenmill.run_folder.reporting.units import printable
 from tokenmill.run_folder.secrets.streams import unfiltered
 from tokenmill.tokens.chat.messages import Message
 

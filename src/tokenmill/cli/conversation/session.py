@@ -9,8 +9,8 @@ from tokenmill.api.model import Model, deferred_interrupt
 from tokenmill.api.model_options import TextOptions
 from tokenmill.cli.conversation.screen import AnswerPrinter, print_note
 from tokenmill.errors import ContextLengthError, InputError
-from tokenmill.html.units import counted
 from tokenmill.inference.generation.batching import SequenceState
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import prompt_ids

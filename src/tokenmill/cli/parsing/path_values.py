@@ -7,7 +7,7 @@ import os
 import re
 from typing import Any
 
-from tokenmill.inputs.shell_paths import expand_local_path
+from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.files.paths import is_run
 
 __all__: list[str] = []

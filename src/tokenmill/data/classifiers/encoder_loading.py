@@ -14,7 +14,7 @@ from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.storage.model_files import choose_weights, read_weight_map
 
 if TYPE_CHECKING:
-    from tokenmill.encoders import SequenceClassifier
+    from tokenmill.data.encoders import SequenceClassifier
 
 __all__: list[str] = []
 
@@ -114,7 +114,7 @@ def load_encoder(
         MissingExtraError: torch or transformers is not installed.
     """
     try:
-        from tokenmill import encoders  # deferred: it needs torch
+        from tokenmill.data import encoders
     except ModuleNotFoundError as error:
         raise MissingExtraError.of(str(error.name), "encoders", "encoder classifiers") from error
     if resources.gpus:

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words.hashes import ONE
-from tokenmill.native import compiled, compiled_inline, compiled_lean
-from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 

@@ -22,12 +22,12 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import Place, nearest
 from tokenmill.data.classifiers import fasttext_kernel as kernel
 from tokenmill.data.classifiers import fasttext_output as output
 from tokenmill.data.text.mapped import map_file
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.native import optional
 
 __all__ = ["HasLabels", "TextModel", "check_labels", "load_text_model", "local_file", "read_labels"]
 

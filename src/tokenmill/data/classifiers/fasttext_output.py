@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.classifiers.fasttext_kernel import Doubles, Floats, Ints
-from tokenmill.native import compiled, compiled_lean
 
 __all__: list[str] = []
 

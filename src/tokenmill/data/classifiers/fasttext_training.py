@@ -15,11 +15,11 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.classifiers import fasttext_kernel as kernel
 from tokenmill.data.classifiers.fasttext_model import LABEL_PREFIX
 from tokenmill.data.document import ByteSink
-from tokenmill.native import compiled
-from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 

@@ -15,6 +15,7 @@ from typing import Any, Literal
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added
 from tokenmill.data.filters.robots_index import key_of, key_range, pack_answer, write_part
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
@@ -22,7 +23,6 @@ from tokenmill.data.formats.warc import Response, read_responses
 from tokenmill.data.readers import account_of, open_piece
 from tokenmill.data.terms_of_use.licences import absolute_url
 from tokenmill.data.terms_of_use.robots_txt import MAX_BYTES, PATH, list_crawlers, parse_robots, split_url
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload

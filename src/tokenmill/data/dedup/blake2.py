@@ -9,8 +9,8 @@ import hashlib
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
-from tokenmill.native import compiled, compiled_inline, compiled_lean
 
 __all__: list[str] = []
 

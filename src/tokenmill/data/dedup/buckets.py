@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.base.jit import compiled
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.components import Pairs, forest
@@ -31,7 +32,6 @@ from tokenmill.data.dedup.signatures import (
 )
 from tokenmill.data.dedup.tables import write_blocks
 from tokenmill.errors import FormatError
-from tokenmill.native import compiled
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload

@@ -13,13 +13,13 @@ from itertools import pairwise
 import numpy as np
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.jit import compiled_lean
 from tokenmill.data.dedup.order import content_hash
 from tokenmill.data.dedup.sentence_ends import Places, Sentences
 from tokenmill.data.document import Document
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.data.words.hashes import Bytes, Hashes
-from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
 

@@ -19,8 +19,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.dedup.signatures import Ids
-from tokenmill.native import compiled, compiled_lean
 from tokenmill.run_folder.task.world import TaskWorld
 
 __all__ = ["Pairs", "Parents"]

@@ -21,8 +21,8 @@ from tokenmill.data.dedup.signatures import Band, Numbering, Rows, Signatures, w
 from tokenmill.data.dedup.signing import Hasher, sign_pieces
 from tokenmill.data.dedup.survivors import choose
 from tokenmill.data.readers import ReaderConfig
-from tokenmill.listing.file_formats import is_splittable
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.listing.file_formats import is_splittable
 from tokenmill.run_folder.task.world import TaskWorld
 
 __all__: list[str] = []

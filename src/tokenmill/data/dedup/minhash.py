@@ -27,6 +27,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
@@ -48,7 +49,6 @@ from tokenmill.data.source_files.headers import strip_licence_header
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table
 from tokenmill.data.words.hashes import BLANKS, Hashes
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads

@@ -15,12 +15,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.dedup.compared import num_unspaced
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.words.hashes import Bytes, Hashes, Ints
 from tokenmill.data.words.table import normals_of
-from tokenmill.native import compiled, compiled_inline, compiled_lean
-from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 

@@ -14,14 +14,14 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words import PUNCTUATION, SENTENCE_END, Words, languages, lexicon
 from tokenmill.data.words.characters import character_tables
 from tokenmill.data.words.chunks import chunk_layout, letters_of
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Integer, Ints, blank_width
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
-from tokenmill.native import compiled, compiled_lean
-from tokenmill.native.arrays import copy_into
 
 __all__: list[str] = []
 

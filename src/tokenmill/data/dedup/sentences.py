@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from tokenmill.base.jit import compiled
 from tokenmill.config import values
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
@@ -33,7 +34,6 @@ from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.native import compiled
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload

@@ -32,10 +32,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.extras import optional
+from tokenmill.base.jit import compiled
 from tokenmill.data.document import ByteSink
 from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.native import compiled, optional
 
 __all__: list[str] = []
 

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
-from tokenmill.native import compiled, compiled_lean
-from tokenmill.native.arrays import copy_into
 from tokenmill.run_folder.task.world import TaskWorld
 
 __all__ = ["Clusters", "Marks", "SortKeyBlocks"]

@@ -20,10 +20,10 @@ from itertools import islice
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.extraction.prepare import prepare_html, protect_text, restore_text
 from tokenmill.data.extraction.tables import is_data, table_text
 from tokenmill.data.text.caching import cache_short
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import has_internal
 from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
 from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
-from tokenmill.native import optional
 
 __all__ = ["Extractor", "fast"]
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import orjson
 
+from tokenmill.base.extras import optional
 from tokenmill.data.extraction.pdf_direction import (
     RIGHT_TO_LEFT,
     find_fault,
@@ -25,7 +26,6 @@ from tokenmill.data.extraction.pdf_direction import (
 from tokenmill.data.extraction.pdf_glyphs import MAX_RAISE_EM, Glyph, Glyphs, join_accents
 from tokenmill.data.extraction.pdf_layout import PdfLine, text_of
 from tokenmill.data.extraction.pdf_margins import without_running_lines
-from tokenmill.native import optional
 
 __all__ = ["pdf_extractor"]
 

@@ -13,7 +13,7 @@ import re
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

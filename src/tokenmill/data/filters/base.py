@@ -20,8 +20,8 @@ from tokenmill.data.filters import cell_rewriting
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.row_text import RowText, has_joined_text
 from tokenmill.errors import FixScope, TokenmillError
+from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.run_folder.task.document_faults import DocumentFault
-from tokenmill.telemetry import Counters
 
 __all__ = ["Block", "Filter", "OnDrop", "Tally"]
 

@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import NO_BREAK_SPACES, Plain, plain_of
@@ -21,7 +22,6 @@ from tokenmill.data.words import lexicon_of, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes, blank_width
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import break_width, strip_span
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["C4Quality", "C4QualityConfig"]
 

@@ -16,9 +16,9 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import unicode_words
-from tokenmill.native import optional
 
 __all__ = ["Ngrams", "clean", "count_words", "line_fault", "phrase_patterns", "repeated_shares", "segments"]
 

@@ -9,6 +9,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
@@ -16,7 +17,6 @@ from tokenmill.data.words import words_of
 from tokenmill.data.words.hashes import BLANKS, PRIME, SEED, Bytes, mix_hash
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import blank_at, is_new, new_set
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["FineWebQuality", "FineWebQualityConfig"]
 

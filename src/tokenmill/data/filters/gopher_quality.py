@@ -9,6 +9,7 @@ from typing import Literal
 
 import numpy as np
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
@@ -17,7 +18,6 @@ from tokenmill.data.words import Words, word_hash, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import blank_at, break_width
-from tokenmill.native import compiled_lean
 
 __all__ = ["GopherQuality", "GopherQualityConfig"]
 

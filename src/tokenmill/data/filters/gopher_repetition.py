@@ -10,6 +10,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import dclm_rules
@@ -18,7 +19,6 @@ from tokenmill.data.words import Words, words_of
 from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Bytes, Hashes, Ints, mix_hash
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import is_new, new_set, num_characters, strip_span
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["GopherRepetition", "GopherRepetitionConfig"]
 

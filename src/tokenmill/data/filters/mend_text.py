@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Literal
 
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.cell_rewriting import judge_cells
 from tokenmill.data.table_rows import TableRows
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece
 
 __all__ = ["MendText", "MendTextConfig"]

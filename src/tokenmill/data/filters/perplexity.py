@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.data.classifiers.fasttext_model import local_file
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
-from tokenmill.native import optional
 
 __all__ = ["Perplexity", "PerplexityConfig", "normalise_line"]
 

@@ -17,13 +17,13 @@ from itertools import accumulate
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.document import Document
 from tokenmill.data.filters.model_languages import language_code
 from tokenmill.data.filters.pii_numbers import DIGITS
 from tokenmill.data.filters.pii_rules import Span
 from tokenmill.data.groups import host_of
 from tokenmill.errors import ConfigError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -22,12 +22,12 @@ import numpy as np
 import orjson
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
+from tokenmill.base.jit.folders import user_cache
 from tokenmill.data.document import ByteSink
 from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, PATH, Group, find_disallowed, split_url
 from tokenmill.data.url_lists import name_hash
 from tokenmill.errors import FormatError
-from tokenmill.native import optional
-from tokenmill.native.folders import user_cache
 
 __all__ = ["RobotsIndex", "key_of", "key_range", "pack_answer", "write_part"]
 

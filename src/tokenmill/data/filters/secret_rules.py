@@ -15,7 +15,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import orjson
 
+from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink
 from tokenmill.data.flat_tables.batches import RowBatch
 from tokenmill.data.flat_tables.survey import ColumnPlan, TablePlan, TableSurvey, has_mixed_part
@@ -23,7 +24,6 @@ from tokenmill.data.formats.declared_types import (
     split_type,
 )
 from tokenmill.data.formats.tables import ArrowFile
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -13,12 +13,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
 
+from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink
 from tokenmill.data.flat_tables.batches import RowBatch
 from tokenmill.data.flat_tables.survey import TablePlan, TableSurvey, parse_date
 from tokenmill.data.formats.cells import format_cell
 from tokenmill.errors import InputError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -18,8 +18,8 @@ from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.progress import ReadProgress
 from tokenmill.data.text.encodings import guess_file_encoding
 from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
-from tokenmill.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 from tokenmill.run_folder.jobs.job import Job, Piece
+from tokenmill.run_folder.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 
 __all__ = ["Account"]
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.base.extras import optional
 from tokenmill.data.formats.declared_types import LISTS, DeclaredType, build_arrow_type, split_type
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -7,7 +7,7 @@ thousand rows repeat it. So Parquet is decoded in small steps, which are measure
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

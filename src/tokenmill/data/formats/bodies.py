@@ -12,7 +12,7 @@ from typing import Any
 
 import zstandard
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

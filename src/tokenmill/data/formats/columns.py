@@ -30,6 +30,7 @@ import numpy as np
 import orjson
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.document_columns import Columns, ReadItem, list_records
 from tokenmill.data.formats.arrow_batches import cut_batch, read_group_batches
@@ -40,9 +41,8 @@ from tokenmill.data.formats.record_batches import build_uniform, count_each, cou
 from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, find_layout
 from tokenmill.errors import FOR_ONE_JOB, InputError
-from tokenmill.listing.file_columns import load_columns
-from tokenmill.listing.file_types import find_type
-from tokenmill.native import optional
+from tokenmill.run_folder.listing.file_columns import load_columns
+from tokenmill.run_folder.listing.file_types import find_type
 
 __all__ = ["object_of", "read_arrow", "read_parquet"]
 

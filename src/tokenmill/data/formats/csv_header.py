@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tokenmill.data.formats.columns import number_names
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.errors import InputError
-from tokenmill.listing.file_columns import load_columns
+from tokenmill.run_folder.listing.file_columns import load_columns
 from tokenmill.tokens.chat.row_formats import NAMES
 
 __all__: list[str] = []

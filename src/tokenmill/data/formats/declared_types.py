@@ -23,7 +23,7 @@ from typing import Any
 
 import orjson
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

@@ -10,13 +10,13 @@ faults.
 import numpy as np
 import orjson
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.formats.big_integers import may_have_big_integer
 from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.record_batches import MIN_RECORDS, FlatRecords
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts, pack_texts
 from tokenmill.data.text.utf8 import is_plain_utf8
-from tokenmill.native import compiled_inline, compiled_lean
-from tokenmill.native.arrays import append_to
 
 __all__: list[str] = []
 

@@ -16,8 +16,8 @@ from typing import Any
 from tokenmill.data.formats.columns import MissingColumnError
 from tokenmill.data.formats.reading import ReadContext, find_text
 from tokenmill.data.formats.text_cells import SPEAKERS
-from tokenmill.listing.file_types import find_type
-from tokenmill.listing.options import join_names
+from tokenmill.run_folder.listing.file_types import find_type
+from tokenmill.run_folder.listing.options import join_names
 from tokenmill.tokens.chat.row_formats import NAMES
 
 __all__: list[str] = []

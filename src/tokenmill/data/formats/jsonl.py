@@ -40,7 +40,7 @@ from tokenmill.data.formats.record_batches import (
 )
 from tokenmill.data.formats.text_cells import CellFinder, join_cells
 from tokenmill.errors import InputError
-from tokenmill.listing.file_columns import load_columns
+from tokenmill.run_folder.listing.file_columns import load_columns
 
 __all__ = ["Record", "read_jsonl", "records_of"]
 

@@ -24,8 +24,8 @@ from tokenmill.data.formats.raised_digits import mark_exponents
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.word_revisions import may_have_deleted_text
 from tokenmill.errors import InputError
-from tokenmill.listing.file_formats import FORMAT_BY_NAME
-from tokenmill.listing.file_types import find_type
+from tokenmill.run_folder.listing.file_formats import FORMAT_BY_NAME
+from tokenmill.run_folder.listing.file_types import find_type
 
 __all__: list[str] = []
 

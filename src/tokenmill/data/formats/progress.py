@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import BinaryIO, TypeVar
 
-from tokenmill.html.units import counted, size
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.reporting.units import counted, size
 
 __all__ = ["ReadProgress"]
 

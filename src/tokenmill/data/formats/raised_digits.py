@@ -15,8 +15,8 @@ import struct
 from collections import Counter
 from collections.abc import Iterator
 
+from tokenmill.base.extras import optional
 from tokenmill.data.formats.word_revisions import list_properties, list_runs, read_word_streams
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -33,9 +33,9 @@ from tokenmill.data.formats.text_cells import is_conversation, join_cells, list_
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError
-from tokenmill.listing.file_columns import load_columns
-from tokenmill.listing.file_formats import Format
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_columns import load_columns
+from tokenmill.run_folder.listing.file_formats import Format
 
 if TYPE_CHECKING:  # extractors need the extra `text`, and readers of JSON lines do not
     from tokenmill.data.extraction.worker import Worker

@@ -7,6 +7,7 @@ Rows are buffered into groups of a given size, and a reader can start at any gro
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
+from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink, Document, dump_metadata, to_line
 from tokenmill.data.formats.arrow_arrays import build_array
 from tokenmill.data.formats.column_types import (
@@ -17,7 +18,6 @@ from tokenmill.data.formats.column_types import (
     name_columns,
     spell_as_json,
 )
-from tokenmill.native import optional
 
 __all__ = ["COLUMNS", "TableSink"]
 

@@ -13,8 +13,8 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.lines import read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.text.encodings import decode_by_guess
-from tokenmill.listing.file_formats import COMPRESSIONS
-from tokenmill.listing.file_types import find_type
+from tokenmill.run_folder.listing.file_formats import COMPRESSIONS
+from tokenmill.run_folder.listing.file_types import find_type
 
 __all__ = ["read_text"]
 

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Any, BinaryIO, NamedTuple
 from xml.parsers import expat
 
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import read_internal
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.office.cells import (
@@ -26,7 +27,6 @@ from tokenmill.data.formats.csv import read_csv
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.errors import FOR_ONE_JOB, InputError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -15,13 +15,13 @@ from tokenmill.data.inspect import search, tokens
 from tokenmill.data.inspect.atlas import add_to_sample
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError
-from tokenmill.html import page, units
-from tokenmill.html.markup import Html, join, tag
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting import page, units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
 
 __all__ = [
     "Domain",

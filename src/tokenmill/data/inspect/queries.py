@@ -14,7 +14,7 @@ a positive term, so that ``a OR NOT b`` would be just ``a``.
 import re
 from typing import Any
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

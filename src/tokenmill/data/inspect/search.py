@@ -22,6 +22,7 @@ from typing import IO, Any, cast
 import orjson
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import missing_internal
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import ByteSink, Document, dump_metadata
@@ -31,7 +32,6 @@ from tokenmill.data.readers import ReaderConfig, account_of, read_documents, rep
 from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.storage.temporary import temporary_folder

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.errors import InputError
-from tokenmill.html.markup import Html, join, tag
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer

@@ -20,11 +20,11 @@ from tokenmill.data.formats.column_types import FIXED, describe_type, name_colum
 from tokenmill.data.publishing.history import History, PastJob, public_name
 from tokenmill.data.publishing.layout import build_glob
 from tokenmill.data.publishing.survey import Survey
-from tokenmill.html import units
-from tokenmill.html.markdown import escape_markdown, write_table
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 from tokenmill.run_folder.jobs.ports import is_built_in
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markdown import escape_markdown, write_table
 from tokenmill.storage.hub import HubPath
 
 __all__ = ["CardFacts", "find_warnings", "write_card"]

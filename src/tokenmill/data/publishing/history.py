@@ -14,9 +14,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.listing.crawl import SCHEME
-from tokenmill.listing.locations import read_pin
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import find_run, split_job_url
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.kinds import JobKind
@@ -24,6 +21,9 @@ from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.sizes import measured_input
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.crawl import SCHEME
+from tokenmill.run_folder.listing.locations import read_pin
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import read_run
 
 __all__ = ["History", "Origin", "PastJob", "public_name", "read_history"]

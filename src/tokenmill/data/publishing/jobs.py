@@ -26,15 +26,15 @@ from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.html import units
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
 from tokenmill.storage.hub import HubPath
 from tokenmill.storage.hub_upload import MAX_UPLOAD_SHARDS, SentFile

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tokenmill import storage
-from tokenmill.listing.file_types import find_type
 from tokenmill.operations.passes.folders import PASS_PATH
 from tokenmill.operations.passes.steps import StepItem
 from tokenmill.run_folder.files.paths import (
@@ -29,6 +28,7 @@ from tokenmill.run_folder.jobs.kinds import PortContent
 from tokenmill.run_folder.jobs.plan import load_header
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import FOLDER
 from tokenmill.storage.names import MANIFEST_JSON, PICKLES, RUN_JSON

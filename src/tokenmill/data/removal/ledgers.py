@@ -15,10 +15,10 @@ from tokenmill import storage
 from tokenmill.data.removal.excerpts import Traces
 from tokenmill.data.removal.files import RunFile, path_in_run
 from tokenmill.errors import InputError
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.jobs.sources import digest_of
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.names import MANIFEST_JSON
 
 __all__: list[str] = []

@@ -13,7 +13,7 @@ from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.rows import REPAIR_FIX, find_whole_piece, has_rows, is_plain_list, read_strictly
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.listing.file_types import find_type
+from tokenmill.run_folder.listing.file_types import find_type
 
 __all__: list[str] = []
 

@@ -15,12 +15,12 @@ import orjson
 import zstandard
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink, Document, is_documents_file, read_frames, to_line
 from tokenmill.data.inspect import search
 from tokenmill.data.removal_rules.frames import FrameLayout, cut_documents, read_frame_lines
 from tokenmill.data.removal_rules.rules import list_strings
 from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import find_id
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

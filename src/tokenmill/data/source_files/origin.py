@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.filters.code_languages import language_of
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -28,7 +28,7 @@ from tokenmill.data.source_files.sources import (
 from tokenmill.data.source_files.spool import Spool, temporary_file
 from tokenmill.data.source_files.wheels import find_licence_files
 from tokenmill.errors import InputError
-from tokenmill.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
+from tokenmill.run_folder.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
 from tokenmill.storage import paths
 
 __all__: list[str] = []

@@ -16,7 +16,7 @@ from tokenmill.data.source_files.files import describe_file
 from tokenmill.data.source_files.licences import join_licences
 from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import InputError
-from tokenmill.listing.file_formats import FORMAT_BY_EXTENSION
+from tokenmill.run_folder.listing.file_formats import FORMAT_BY_EXTENSION
 
 __all__: list[str] = []
 

@@ -20,10 +20,10 @@ from typing import Any, BinaryIO
 
 import zstandard
 
+from tokenmill.base.extras import optional
 from tokenmill.data.formats.members import MAX_ZSTD_WINDOW_BYTES
 from tokenmill.data.source_files.sizes import check_member_size, read_blob_size
-from tokenmill.listing.repositories import is_checkout, list_git_errors
-from tokenmill.native import optional
+from tokenmill.run_folder.listing.repositories import is_checkout, list_git_errors
 
 __all__: list[str] = []
 

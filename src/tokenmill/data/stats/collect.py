@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added, changed, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
@@ -30,7 +31,6 @@ from tokenmill.data.stats.shard_tallies import ShardValues
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import ConfigError
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled
 from tokenmill.data.document import Document
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import ALPHABETIC, SYMBOL, sentences_per_line, words_of
-from tokenmill.native import compiled
 
 __all__: list[str] = []
 

@@ -7,7 +7,7 @@ out whole blocks of the page, and the positions that pass are then compared with
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.native import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 
 __all__: list[str] = []
 

@@ -17,7 +17,7 @@ import contextlib
 import re
 
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

@@ -16,11 +16,11 @@ from itertools import pairwise
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.packed_texts import Offsets, PackedTexts, pack_texts
-from tokenmill.native import compiled, compiled_inline, compiled_lean
-from tokenmill.native.arrays import copy_into
 
 __all__ = [
     "NO_BREAK_SPACES",

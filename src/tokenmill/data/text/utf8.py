@@ -6,7 +6,7 @@
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.native import compiled_lean
+from tokenmill.base.jit import compiled_lean
 
 __all__: list[str] = []
 

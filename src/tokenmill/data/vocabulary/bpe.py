@@ -17,9 +17,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.vocabulary.bpe_words import Longs, WordCounter
 from tokenmill.data.words.hashes import Bytes
-from tokenmill.native import compiled_inline, compiled_lean
 from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, from_merges, train
 
 __all__: list[str] = []

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.words.hashes import PRIME, SEED, Bytes, mix_hash
-from tokenmill.native import compiled_inline, compiled_lean
 from tokenmill.tokens.tokenizer import MAX_TRAINED_WORD, tokenizers_package
 
 __all__: list[str] = []

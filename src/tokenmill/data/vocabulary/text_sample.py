@@ -12,8 +12,8 @@ from dataclasses import replace
 from tokenmill.data.document import Document
 from tokenmill.data.heldout import is_chosen
 from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents
-from tokenmill.listing.file_formats import is_splittable
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.listing.file_formats import is_splittable
 
 __all__: list[str] = []
 

@@ -14,7 +14,7 @@ import numpy as np
 from tokenmill.data.document import Document, batched
 from tokenmill.data.words import words_of
 from tokenmill.errors import ConfigError
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__: list[str] = []

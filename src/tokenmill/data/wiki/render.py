@@ -13,6 +13,7 @@ from typing import Any
 
 import orjson
 
+from tokenmill.base.extras import optional
 from tokenmill.data.wiki import marks
 from tokenmill.data.wiki.arguments import Arguments
 from tokenmill.data.wiki.earlier import expand_earlier
@@ -21,7 +22,6 @@ from tokenmill.data.wiki.preprocess import preprocess, unescape
 from tokenmill.data.wiki.site import WikiSite
 from tokenmill.data.wiki.tables import TableCell, write_table
 from tokenmill.data.wiki.templates import expand_template
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

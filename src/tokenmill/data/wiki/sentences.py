@@ -9,8 +9,8 @@ import re
 import unicodedata
 from collections.abc import Iterator
 
+from tokenmill.base.extras import optional
 from tokenmill.data.wiki import marks
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

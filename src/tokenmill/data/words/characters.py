@@ -14,10 +14,10 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.words.hashes import BLANKS, Hashes, codes_of, hash_codes
 from tokenmill.data.words.rules import EXCEPTIONS, SPACY, rules
-from tokenmill.native import compiled_lean
 
 __all__ = [
     "ALPHABETIC",

@@ -7,8 +7,8 @@ to find n-grams, and to map them back to positions in the text.
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled
 from tokenmill.data.words.hashes import Hashes
-from tokenmill.native import compiled
 
 __all__ = ["Offsets", "chunk_layout", "letters_of", "ngram_hashes"]
 

@@ -8,10 +8,10 @@ The properties of ``Words`` call them. A chunk is the text between two whitespac
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.words.characters import ALPHABETIC, PUNCTUATION, SENTENCE_END, SYMBOL
 from tokenmill.data.words.hashes import Bytes, Hashes, Ints, blank_width, chunk_end
 from tokenmill.data.words.table import span_of
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["count_chunks", "count_distinct", "count_sentences", "count_words", "sentences_per_line"]
 

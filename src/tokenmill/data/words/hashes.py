@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
-from tokenmill.native import compiled_lean
 
 __all__ = [
     "BLANKS",

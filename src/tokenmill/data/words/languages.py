@@ -14,10 +14,10 @@ import warnings
 from collections.abc import Callable, Iterable
 
 from tokenmill.base.environment import use_variable, variable
+from tokenmill.base.extras import optional
 from tokenmill.data.text.caching import cache_short
 from tokenmill.data.words.rules import pieces
 from tokenmill.errors import ConfigError
-from tokenmill.native import optional
 
 __all__ = [
     "DEFAULT",

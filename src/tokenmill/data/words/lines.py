@@ -5,8 +5,8 @@ The kernels of the Gopher, C4 and FineWeb filters use them to measure lines and 
 
 import numpy as np
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, blank_width
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["blank_at", "break_width", "is_new", "new_set", "num_characters", "strip_span"]
 

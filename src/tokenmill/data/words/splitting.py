@@ -10,6 +10,7 @@ prefixes and suffixes are stripped. ``classes`` is the table of each character's
 
 import numpy as np
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.data.words.characters import (
     ALPHABETIC,
     ARITHMETIC,
@@ -33,7 +34,6 @@ from tokenmill.data.words.characters import (
     form_slot,
 )
 from tokenmill.data.words.hashes import Bytes, Hashes, Integer, Ints, find_slot
-from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
 

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words.characters import (
     ALPHABETIC,
     DIGIT,
@@ -43,8 +45,6 @@ from tokenmill.data.words.hashes import (
 )
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.splitting import cut, join
-from tokenmill.native import compiled, compiled_lean
-from tokenmill.native.arrays import copy_into
 
 __all__ = [
     "ENGLISH",

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.checkpoint.tensor_files import Checkpoint, Shape, State
 from tokenmill.config.values import plain
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape, State
 from tokenmill.models.parameters import draw_box
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

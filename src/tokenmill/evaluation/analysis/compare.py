@@ -32,7 +32,7 @@ from tokenmill.evaluation.analysis.signal import (
 from tokenmill.evaluation.uncertainty import t_critical_value
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = ["CompareConfig", "run"]
 

@@ -11,10 +11,10 @@ from typing import Any
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.analysis.scorecard import Models
 from tokenmill.evaluation.classification import Confusion
-from tokenmill.html.markup import Html, join, note, table
-from tokenmill.html.page import card, collapsed
 from tokenmill.operations.results import CONFUSIONS_TITLE
 from tokenmill.operations.tables import Table, measure_table
+from tokenmill.run_folder.reporting.markup import Html, join, note, table
+from tokenmill.run_folder.reporting.page import card, collapsed
 
 __all__: list[str] = []
 

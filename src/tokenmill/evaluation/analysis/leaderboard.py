@@ -26,13 +26,13 @@ from tokenmill.evaluation.analysis.signal import check_comparable
 from tokenmill.evaluation.metrics import Estimate, Record, mean_of
 from tokenmill.evaluation.results import read_details, read_header
 from tokenmill.evaluation.uncertainty import extreme_interval, interval
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import card, figure_grid, full_page
 from tokenmill.operations.results import SCORES_NOTE_TITLE
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import card, figure_grid, full_page
+from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.storage.names import OBJECTS
-from tokenmill.telemetry import Report
 
 __all__ = [
     "LeaderboardConfig",

@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 from tokenmill.evaluation.analysis import confusions, scorecard
 from tokenmill.evaluation.analysis.comparison import Comparison, Difference
 from tokenmill.evaluation.analysis.scorecard import Models, ScorecardRow
-from tokenmill.html.markup import Html, join, note, table
-from tokenmill.html.units import counted
 from tokenmill.operations.tables import Table, measure_table
+from tokenmill.run_folder.reporting.markup import Html, join, note, table
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

@@ -17,9 +17,9 @@ from tokenmill.evaluation.grading.diagnosis import counts_of
 from tokenmill.evaluation.metrics import Estimate, mean, mean_of
 from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.evaluation.uncertainty import extreme_interval
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import card, table
-from tokenmill.html.units import counted, with_error
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import card, table
+from tokenmill.run_folder.reporting.units import counted, with_error
 
 __all__ = [
     "TITLE",

@@ -26,7 +26,7 @@ from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.classification import MACRO_F1
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = [
     "Results",

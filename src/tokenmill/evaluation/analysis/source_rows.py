@@ -20,10 +20,10 @@ from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import Item, Problem, list_whole_files
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.questions import Row
-from tokenmill.html.units import counted
-from tokenmill.listing.file_types import find_type
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.file_types import find_type
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.row_formats import NAMES
 
 __all__: list[str] = []

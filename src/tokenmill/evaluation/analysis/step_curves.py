@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from tokenmill.evaluation.analysis import scorecard
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__: list[str] = []
 

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.errors import InputError
 from tokenmill.evaluation.metrics import NORMALISATIONS, Record, choice_scores, correct, soft_score
 from tokenmill.evaluation.results import read_details
 from tokenmill.evaluation.scoring import encode_choices, encode_span
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads

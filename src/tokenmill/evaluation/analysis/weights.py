@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Self
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.config.values import added
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.metrics import NORMALISATIONS, Estimate, choice_scores, correct, mean, perplexity
@@ -27,6 +26,7 @@ from tokenmill.inference.generation.batching import Batcher, TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
+from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.models.stored import find_model
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

@@ -14,12 +14,12 @@ from typing import Any
 import yaml
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.base.installer import extra_hint
 from tokenmill.base.internals import require_internal
 from tokenmill.config.values import nearest
 from tokenmill.errors import ConfigError, InputError, MissingExtraError, VersionError
 from tokenmill.evaluation.tasks.cache import cache_folder
-from tokenmill.native import optional
 
 __all__ = [
     "PREFIX",

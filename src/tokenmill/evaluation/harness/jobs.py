@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.extras import optional
 from tokenmill.config.values import added
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.evaluation.analysis.tracking import track_results
@@ -32,7 +33,6 @@ from tokenmill.evaluation.results import read_details, report
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs
-from tokenmill.native import optional
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role

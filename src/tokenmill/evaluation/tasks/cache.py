@@ -25,7 +25,7 @@ from tokenmill.data.rows import read_records
 from tokenmill.errors import InputChangedError, InputError, NetworkError
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.questions import Publication
-from tokenmill.listing.locations import list_input
+from tokenmill.run_folder.listing.locations import list_input
 
 __all__ = ["cache_folder", "fetch", "source_of"]
 

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.config.values import Place, unknown
 from tokenmill.config.yaml_values import build, load_yaml
 from tokenmill.errors import ConfigError
@@ -28,7 +29,6 @@ from tokenmill.evaluation.tasks.questions import (
     Row,
 )
 from tokenmill.evaluation.tasks.suites import Suite
-from tokenmill.native import optional
 from tokenmill.run_folder.jobs.job import Piece
 
 __all__: list[str] = []

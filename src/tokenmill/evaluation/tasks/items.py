@@ -26,9 +26,9 @@ from tokenmill.data.rows import is_table, read_records, refuse_broken
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import files_of_paths, list_input
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import files_of_paths, list_input
 from tokenmill.tokens.chat.messages import Chat
 
 __all__ = ["PREPARED", "Item", "Problem", "read_lines", "whole_file"]

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
+from tokenmill.base.jit.compiling import around_compiling
 from tokenmill.executors.documents.stalls import StallThread, StallTimer
-from tokenmill.native.compiling import around_compiling
 from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
     AttemptRecord,

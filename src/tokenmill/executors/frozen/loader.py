@@ -65,7 +65,7 @@ def active_snapshot() -> str:
 def local_folder(parent: str) -> str:
     """Create and return this user's private folder for unpacked code, inside the folder ``parent``.
 
-    This duplicates the rule of ``native.folders.node_folder``, which cannot be imported before it is
+    This duplicates the rule of ``jit.folders.node_folder``, which cannot be imported before it is
     unpacked.
 
     Raises:

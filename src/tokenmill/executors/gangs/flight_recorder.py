@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.base.environment import set_defaults, user_variable, variable
-from tokenmill.native.folders import node_folder
+from tokenmill.base.jit.folders import node_folder
 from tokenmill.run_folder.jobs.job import Task
 
 __all__ = ["request_flight_record", "start_flight_recorder"]

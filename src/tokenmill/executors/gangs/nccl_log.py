@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.environment import use_variable, variable, variables
-from tokenmill.native.folders import node_folder
+from tokenmill.base.jit.folders import node_folder
 
 __all__: list[str] = []
 

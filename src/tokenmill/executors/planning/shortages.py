@@ -14,9 +14,9 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of, with_full_workload
 from tokenmill.executors.planning.scratch import find_scratch_bytes, is_scratch_in_memory
-from tokenmill.html import units
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import estimate_scratch
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["describe_memory_shortages"]
 

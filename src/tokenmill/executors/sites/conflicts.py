@@ -17,8 +17,8 @@ from tokenmill.executors.sites.command_line import read_options
 from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys, may_be_text
 from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
 from tokenmill.executors.sites.site import Site
-from tokenmill.html import units
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

@@ -15,7 +15,6 @@ from itertools import islice
 from typing import Any, Protocol
 
 from tokenmill.base.environment import variable
-from tokenmill.checkpoint.tensor_files import open_pieces
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.inference.api.completions import Completions
 from tokenmill.inference.api.grammars import ConstraintMatcher, Grammars
@@ -35,9 +34,10 @@ from tokenmill.inference.loading import LoadedModel, checkpoint_engine
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults, warn_of_missing_tools
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.parallel.collectives import World
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
-from tokenmill.telemetry import Counters
+from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer

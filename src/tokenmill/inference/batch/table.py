@@ -14,8 +14,8 @@ from tokenmill.data.readers import Account, number_documents
 from tokenmill.data.row_layout import find_free_name
 from tokenmill.data.task_reading import reads_given_table
 from tokenmill.inference.batch.config import BatchConfig
-from tokenmill.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.jobs.job import Task
+from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 
 __all__: list[str] = []
 

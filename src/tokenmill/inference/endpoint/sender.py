@@ -28,9 +28,9 @@ from tokenmill.inference.endpoint.faults import (
     read_response,
 )
 from tokenmill.inference.generation.sampling import uniform
+from tokenmill.run_folder.reporting.telemetry import Counters, Number
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.retries import Backoff
-from tokenmill.telemetry import Counters, Number
 
 __all__: list[str] = []
 

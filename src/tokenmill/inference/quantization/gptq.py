@@ -18,9 +18,6 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import ORIGIN_KEY
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS, SMOKE_SEQ_LEN
@@ -30,6 +27,8 @@ from tokenmill.inference.loading import lone_world
 from tokenmill.inference.quantization.quantised import linear_layers
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
 from tokenmill.kernels.gptq import gptq, nearest
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.huggingface.quantise import check_packable
 from tokenmill.models.mtp_weights import without_mtp
@@ -39,6 +38,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
+from tokenmill.run_folder.files.checkpoint_index import ORIGIN_KEY
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards

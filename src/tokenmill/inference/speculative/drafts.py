@@ -17,7 +17,6 @@ from torch import Tensor
 from torch.nn import functional
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
@@ -34,6 +33,7 @@ from tokenmill.inference.speculative.mtp import load_mtp_draft
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.packed_products import KINDS
+from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.tokens.tokenizer import Tokenizer
 
 __all__ = ["load_draft"]

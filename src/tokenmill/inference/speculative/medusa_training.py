@@ -16,8 +16,6 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, State
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, checker
@@ -27,6 +25,8 @@ from tokenmill.inference.engine import Engine, task_engine, threads
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import open_folder
 from tokenmill.errors import ConfigError
+from tokenmill.executors.references.adapter_names import find_base, is_adapter
 from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.batching import ScheduledSequence, check_speculation
 from tokenmill.inference.generation.paged_cache import PagedSpan
@@ -40,8 +40,8 @@ from tokenmill.inference.stored_weights import (
     whole_tensors,
 )
 from tokenmill.inference.uploads import upload
-from tokenmill.inputs.adapter_names import find_base, is_adapter
 from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.mtp_weights import read_folder_mtp, with_mtp

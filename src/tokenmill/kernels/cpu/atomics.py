@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import require_internal
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -2,7 +2,7 @@
 
 The other ``*_code`` modules write a kernel as a Python function that emits instructions through ``Code``.
 ``compile_function`` turns it into a C function for this processor, and caches the object code in
-``native.model_cache``.
+``jit.model_cache``.
 
 The standard vector has 16 lanes of 32 bits on every processor, and LLVM splits it among narrower registers.
 Dot products and a few other operations use specific x86 instructions (Intel's Software Developer's Manual,
@@ -18,10 +18,10 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import require_internal
-from tokenmill.native import optional
-from tokenmill.native.activity import COMPILING, report_activity
-from tokenmill.native.model_cache import CacheEntry
+from tokenmill.base.jit.activity import COMPILING, report_activity
+from tokenmill.base.jit.model_cache import CacheEntry
 
 __all__ = [
     "BYTE",

@@ -3,7 +3,7 @@
 import ctypes
 import sys
 
-from tokenmill.native.memory import release_freed_memory
+from tokenmill.base.jit.memory import release_freed_memory
 
 __all__ = ["keep_freed_memory", "release_freed_memory"]
 

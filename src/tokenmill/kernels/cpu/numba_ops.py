@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.native import compiled_lean, compiled_numeric
+from tokenmill.base.jit import compiled_lean, compiled_numeric
 
 __all__: list[str] = []
 

@@ -10,8 +10,8 @@ Shapes: T new tokens, N heads, KVH KV heads, D head_dim, P pages of a sequence, 
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_numeric
 from tokenmill.kernels.cpu.numba_ops import exp_of_negative
-from tokenmill.native import compiled_numeric
 
 __all__: list[str] = []
 

@@ -24,6 +24,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.kernels.cpu import attention_code, machine_code, recurrent_code, row_code
 from tokenmill.kernels.cpu.atomics import add, call_kernel, load, replace, sched_yield
 from tokenmill.kernels.cpu.float_products import UNIT_ROWS, float_kernel
@@ -33,7 +34,6 @@ from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, PanelWeight
 from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
 from tokenmill.kernels.cpu.step_code import STEP, TOKEN_FIELDS, step_kernel
 from tokenmill.kernels.packed_products import PackedWeight
-from tokenmill.native import compiled_lean
 
 __all__: list[str] = []
 

@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.carried import (
     MTP_PART,
@@ -28,6 +27,7 @@ from tokenmill.models.carried import (
     omits_unused,
     with_unused,
 )
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.huggingface.dequantise import DequantisedWeights
 from tokenmill.models.huggingface.families import family_of, read_config, without_training, write_config
 from tokenmill.models.huggingface.mtp_layouts import (

@@ -23,7 +23,6 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import State
 from tokenmill.errors import FormatError
 from tokenmill.models.carried import Carried
 from tokenmill.models.huggingface import tensor_names
@@ -59,6 +58,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.published_files import ExportedTensors, code_files, list_unloaded, read_tensors
 from tokenmill.models.whole.tensors import list_paths
+from tokenmill.run_folder.files.checkpoint_index import State
 
 __all__ = [
     "CONFIG_NAME",

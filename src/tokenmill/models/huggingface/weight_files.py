@@ -20,7 +20,7 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
-from tokenmill.inputs.model_names import download_hub_file
+from tokenmill.executors.references.model_names import download_hub_file
 from tokenmill.storage.git_lfs import refuse_pointer_file
 from tokenmill.storage.model_files import LAYOUTS, read_weight_map
 

@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint.index import STORED_DTYPES
 from tokenmill.config.custom import blaming, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.models.attention import ForwardContext
@@ -24,6 +23,7 @@ from tokenmill.models.recurrent import RecurrentState
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import Shape
+from tokenmill.run_folder.files.checkpoint_index import STORED_DTYPES
 
 __all__: list[str] = []
 

@@ -19,13 +19,13 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 from tokenmill.base.code_digests import class_digests, module_digests
-from tokenmill.checkpoint.index import LAYER_CODE_KEY, State
 from tokenmill.config.allowed_code import is_allowed
 from tokenmill.config.custom import check_fields, import_custom, name_of, source_of
 from tokenmill.config.values import Place, build, check_value, plain, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.protocol import FeedForward, Layer, Mixer, Norm
 from tokenmill.models.whole.kinds import OwnModule
+from tokenmill.run_folder.files.checkpoint_index import LAYER_CODE_KEY, State
 
 __all__ = [
     "BASES",

@@ -6,9 +6,9 @@ weights again only where they change, such as in the merge of an adapter that co
 
 from dataclasses import replace
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
-from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.models.carried import UNUSED_PREFIX, Carried, omits_unused, with_unused
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
+from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.tensors import list_paths
 

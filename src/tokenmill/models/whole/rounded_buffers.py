@@ -3,7 +3,6 @@
 import torch
 from torch import nn
 
-from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
 from tokenmill.models.layers.custom import build_on_cpu
 from tokenmill.models.layers.measure import build_on_meta, list_blocks
@@ -12,6 +11,7 @@ from tokenmill.models.whole.kinds import OwnModule
 from tokenmill.models.whole.stand_ins import on_cpu
 from tokenmill.models.whole.tensors import list_places
 from tokenmill.parallel.layout import Layout
+from tokenmill.run_folder.files.checkpoint_index import State
 
 __all__: list[str] = []
 

@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.base.internals import read_internal, require_internal
-from tokenmill.checkpoint.index import STORED_DTYPES
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import ColumnLinear
+from tokenmill.run_folder.files.checkpoint_index import STORED_DTYPES
 
 __all__: list[str] = []
 

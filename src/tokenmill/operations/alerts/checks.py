@@ -20,13 +20,13 @@ from collections.abc import Callable, Sequence
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.waiting.episodes import WaitEpisode
-from tokenmill.html.units import duration, size
 from tokenmill.operations.goodput import Attempt, AttemptHistory
 from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.files.training_status import training_status_url
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting.units import duration, size
 
 __all__ = ["RunChecks"]
 

@@ -5,8 +5,8 @@ The alert relay and `tokenmill alerts` read events through this module.
 
 from collections.abc import Callable
 
-from tokenmill.html.units import printable
 from tokenmill.run_folder.files.events import Event, read_events
+from tokenmill.run_folder.reporting.units import printable
 
 __all__ = ["EventLog", "Identity", "event_line", "identity_of"]
 

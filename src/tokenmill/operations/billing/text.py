@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html import units
 from tokenmill.operations.tables import print_heading, print_table, print_wrapped
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

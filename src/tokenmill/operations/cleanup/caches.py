@@ -6,9 +6,9 @@
 import os
 from pathlib import Path
 
+from tokenmill.base.jit.folders import user_cache
+from tokenmill.base.jit.model_cache import cache_folder
 from tokenmill.errors import StorageError
-from tokenmill.native.folders import user_cache
-from tokenmill.native.model_cache import cache_folder
 
 __all__: list[str] = []
 

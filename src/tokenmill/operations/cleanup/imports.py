@@ -12,12 +12,12 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.listing.locations import is_local_input, list_input
 from tokenmill.operations.cleanup.needed import NeededResults, has_port
 from tokenmill.run_folder.changes import changed_inputs
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.locations import is_local_input, list_input
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []

@@ -20,7 +20,7 @@ from tokenmill.operations.curves.labels import (
     is_task_metric,
     place_heldout,
 )
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = ["Chart", "choose_charts", "figures_so_far"]
 

@@ -9,12 +9,12 @@ import numpy as np
 
 from tokenmill.config.values import unknown
 from tokenmill.errors import InputError
-from tokenmill.html.svg import plot_file
 from tokenmill.operations.curves.curve_files import AXES
 from tokenmill.operations.curves.figures import find_unit, line_points
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting.svg import plot_file
 
 __all__: list[str] = []
 

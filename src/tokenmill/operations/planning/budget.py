@@ -7,8 +7,8 @@ The plan, the printed results and the report use this module. A budget is passed
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tokenmill.html import units
 from tokenmill.operations.tables import print_heading, print_table
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["print_budget", "table_of", "title_of", "with_times"]
 

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from tokenmill import storage
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import Forecast, JobSize, num_tasks_of
-from tokenmill.html import units
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
 from tokenmill.run_folder.graph import Node
@@ -30,6 +29,7 @@ from tokenmill.run_folder.jobs.sizes import (
 )
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.quota.intermediates import releases, with_release
+from tokenmill.run_folder.reporting import units
 
 __all__ = [
     "JobPrediction",

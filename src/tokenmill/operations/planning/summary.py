@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.base.jit.ahead import needs_compiling
 from tokenmill.errors import FixScope
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.preview import JobPreview
@@ -20,8 +21,6 @@ from tokenmill.executors.machine_gpus import read_device
 from tokenmill.executors.planning.estimate import JobEstimate
 from tokenmill.executors.planning.groups import count_waits
 from tokenmill.executors.sites.billing import GPU, BilledHours
-from tokenmill.html import units
-from tokenmill.native.ahead import needs_compiling
 from tokenmill.operations.billing.planned import (
     check_hours,
     check_idle_cores,
@@ -34,6 +33,7 @@ from tokenmill.operations.planning.needs import JobNeeds, Machine, estimate_need
 from tokenmill.operations.planning.prediction import stat_file_system
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["PlanSummary", "summarize_plan"]
 

@@ -8,9 +8,9 @@ import re
 import textwrap
 from collections.abc import Sequence
 
-from tokenmill.html import units
 from tokenmill.operations.planning.summary import PlanSummary
 from tokenmill.run_folder.jobs.job import Recipe
+from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.secrets.streams import clean_text
 
 __all__ = ["MAX_LINES", "format_summary", "print_summary"]

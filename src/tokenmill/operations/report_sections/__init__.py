@@ -12,7 +12,7 @@ They are built from the values of ``operations.report.collect``.
     parts          small elements that the sections share
     curves         reads the curves of a training job for ``collect``
 
-The texts come from web pages and from users, so they must be escaped, which ``html.markup.tag`` does.
+The texts come from web pages and from users, so they must be escaped, which ``reporting.markup.tag`` does.
 """
 
 __all__: list[str] = []

@@ -8,8 +8,8 @@ warnings about signals that the job could not check.
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html.units import counted
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["SIGNALS", "consent_figures", "count_dropped"]
 

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, scrolling_table, tag
-from tokenmill.html.page import card, meter
 from tokenmill.operations.funnel import list_content, remaining_shares
 from tokenmill.operations.report_sections.parts import segment
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, scrolling_table, tag
+from tokenmill.run_folder.reporting.page import card, meter
 
 __all__ = ["data_html"]
 

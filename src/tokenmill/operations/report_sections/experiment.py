@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.html.markup import Html, join, tag
 from tokenmill.operations.training_outline import RecordedGraph
 from tokenmill.run_folder.jobs.kinds import read_kind
+from tokenmill.run_folder.reporting.markup import Html, join, tag
 
 __all__: list[str] = []
 

@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html.units import counted
+from tokenmill.run_folder.reporting.telemetry import Report
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER, LOST_FILES_TITLE
-from tokenmill.telemetry import Report
 
 __all__: list[str] = []
 

@@ -3,15 +3,15 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import collapsed, figure_grid, table
 from tokenmill.operations.curves.stored import is_curve, other_curves, training_curves
 from tokenmill.operations.report_sections.parts import (
     fact_list,
     pill,
     preformatted,
 )
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import collapsed, figure_grid, table
 from tokenmill.storage import dump_json
 
 __all__ = ["job_html"]

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, tag
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
 
 __all__ = ["PASSING_STATES", "fact_list", "pill", "tiles"]
 

@@ -15,9 +15,9 @@ from typing import Any
 from urllib.parse import unquote
 
 from tokenmill.errors import FixScope, InputError
-from tokenmill.html.units import counted
 from tokenmill.operations.funnel import list_configured_blocks
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

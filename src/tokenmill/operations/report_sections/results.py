@@ -3,15 +3,15 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.html import units
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import card, figure_grid
 from tokenmill.operations.curves.stored import is_curve, training_curves
 from tokenmill.operations.language_loss import language_loss_figures
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.parts import tiles
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE, results_of
 from tokenmill.operations.training_labels import progress_label
+from tokenmill.run_folder.reporting import units
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import card, figure_grid
 
 __all__ = ["key_figures_html", "opt_outs_html", "results_html"]
 

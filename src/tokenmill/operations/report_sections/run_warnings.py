@@ -3,14 +3,14 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.html.markup import Html, join, tag
-from tokenmill.html.page import collapsed
-from tokenmill.html.units import counted
 from tokenmill.operations.language_warnings import language_warnings
 from tokenmill.operations.report_sections.consent import consent_figures
 from tokenmill.operations.report_sections.files import describe_lost_files
+from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.page import collapsed
+from tokenmill.run_folder.reporting.telemetry import find_report_warnings
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import SKIPPED_COUNTER, SKIPPED_TITLE
-from tokenmill.telemetry import find_report_warnings
 
 __all__: list[str] = []
 

@@ -3,9 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.html import svg, units
-from tokenmill.html.markup import Html, join, scrolling_table, tag
-from tokenmill.html.page import card, collapsed, meter, table
 from tokenmill.operations.billing.text import bill_notes, bill_table, bill_title
 from tokenmill.operations.planning import budget
 from tokenmill.operations.report_sections.parts import (
@@ -14,6 +11,9 @@ from tokenmill.operations.report_sections.parts import (
     tiles,
 )
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
+from tokenmill.run_folder.reporting import svg, units
+from tokenmill.run_folder.reporting.markup import Html, join, scrolling_table, tag
+from tokenmill.run_folder.reporting.page import card, collapsed, meter, table
 
 __all__ = ["scheduler_html"]
 

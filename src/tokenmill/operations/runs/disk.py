@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
-from tokenmill.html import units
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

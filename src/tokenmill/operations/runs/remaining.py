@@ -6,9 +6,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tokenmill.html.units import counted, rough_duration
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.watch import JobView
+from tokenmill.run_folder.reporting.units import counted, rough_duration
 
 __all__ = ["RunEta", "done_share", "estimate_run"]
 

@@ -6,10 +6,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from tokenmill.html import units
 from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, measure_folders
 from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.operations.tables import print_table
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["live_runs", "print_runs", "run_label"]
 

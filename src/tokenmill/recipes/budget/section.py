@@ -16,10 +16,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
-from tokenmill.html import units
-from tokenmill.inputs.finder import InputFinder
-from tokenmill.listing.file_types import InputKind
-from tokenmill.listing.input_files import InputFile
+from tokenmill.executors.references.finder import InputFinder
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, keep_text_files, reading_of, rounded
@@ -33,6 +30,9 @@ from tokenmill.run_folder.jobs.plan import reads_wiki_dumps
 from tokenmill.run_folder.jobs.ports import role_of, role_of_entry
 from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.file_types import InputKind
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.reporting import units
 from tokenmill.tokens.usual_sizes import COMPRESSED_BYTES_PER_TOKEN
 
 __all__ = ["apply_budget"]

@@ -8,11 +8,11 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tokenmill.listing.file_formats import FILE_FORMATS, FORMAT_BY_NAME, PLAIN_TEXT, is_splittable
-from tokenmill.listing.file_types import InputKind, find_type, survey_input
-from tokenmill.listing.input_files import InputFile
-from tokenmill.listing.locations import list_input
-from tokenmill.listing.options import split_options
+from tokenmill.run_folder.listing.file_formats import FILE_FORMATS, FORMAT_BY_NAME, PLAIN_TEXT, is_splittable
+from tokenmill.run_folder.listing.file_types import InputKind, find_type, survey_input
+from tokenmill.run_folder.listing.input_files import InputFile
+from tokenmill.run_folder.listing.locations import list_input
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.storage import paths
 
 __all__ = ["Reading", "TextAmount", "amount_of", "reading_of", "rounded"]

@@ -4,9 +4,9 @@ import os
 from collections.abc import Mapping
 
 from tokenmill import storage
-from tokenmill.listing.crawl import is_paths_file
-from tokenmill.listing.options import split_options
 from tokenmill.recipes.draft import RecipeDraft, paths_of
+from tokenmill.run_folder.listing.crawl import is_paths_file
+from tokenmill.run_folder.listing.options import split_options
 
 __all__: list[str] = []
 

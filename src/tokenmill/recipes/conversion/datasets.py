@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.inputs.data_names import is_dataset_name
-from tokenmill.listing.dataset_splits import list_data_paths
-from tokenmill.listing.locations import list_input
+from tokenmill.executors.references.data_names import is_dataset_name
+from tokenmill.run_folder.listing.dataset_splits import list_data_paths
+from tokenmill.run_folder.listing.locations import list_input
 
 __all__: list[str] = []
 

@@ -6,9 +6,9 @@ src/alignment/data.py, and of TRL, scripts/utils.py.
 
 from typing import Any
 
-from tokenmill.listing.split_names import find_split, find_untrained
 from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.keys import Conversion, Section
+from tokenmill.run_folder.listing.split_names import find_split, find_untrained
 
 __all__: list[str] = []
 

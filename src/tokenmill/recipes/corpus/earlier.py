@@ -26,11 +26,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config.differences import flatten
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.inputs.finder import InputFinder, input_url
-from tokenmill.listing.file_columns import name_single_files
-from tokenmill.listing.input_files import short_names
-from tokenmill.listing.locations import list_input
-from tokenmill.listing.options import split_options
+from tokenmill.executors.references.finder import InputFinder, input_url
 from tokenmill.recipes.code.inputs import list_by_repository
 from tokenmill.recipes.corpus.earlier_filters import refuse_forgotten_filters
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
@@ -42,6 +38,10 @@ from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.listing.file_columns import name_single_files
+from tokenmill.run_folder.listing.input_files import short_names
+from tokenmill.run_folder.listing.locations import list_input
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.source_files import list_source_files
 from tokenmill.storage.paths import plain_url

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tokenmill.executors.capabilities import AllocatedNode
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import read_mapping
 
 __all__: list[str] = []
 

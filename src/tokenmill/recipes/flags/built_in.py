@@ -6,8 +6,8 @@
 from typing import NamedTuple
 
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline
 
 __all__: list[str] = []
 

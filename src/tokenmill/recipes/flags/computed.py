@@ -13,9 +13,9 @@ from typing import Any
 
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
+from tokenmill.recipes.flags.standard import STANDARD_OPTIONS
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
-from tokenmill.recipes.keys.standard import STANDARD_OPTIONS
 from tokenmill.recipes.unused_overrides import count_short_warmup
 
 __all__: list[str] = []

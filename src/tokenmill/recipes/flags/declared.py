@@ -11,9 +11,9 @@ from typing import Any
 
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.keys.outline import RecipeOutline
-from tokenmill.recipes.keys.short import expand_overrides
-from tokenmill.recipes.keys.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS, find_standard_name
+from tokenmill.recipes.flags.outline import RecipeOutline
+from tokenmill.recipes.flags.short_keys import expand_overrides
+from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS, find_standard_name
 
 __all__: list[str] = []
 

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from tokenmill.config.differences import flatten
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.outline import RecipeOutline
 from tokenmill.recipes.unused_overrides import find_prevailing_steps, is_set_by
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 

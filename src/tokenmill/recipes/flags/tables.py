@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
-from tokenmill.inputs.shell_paths import expand_local_path
+from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.recipes.flags.typed import TypedFlag
 
 __all__: list[str] = []

@@ -27,7 +27,11 @@ from tokenmill.recipes.flags.computed import (
     shorten_default_warmups,
 )
 from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_input_flags, read_options
+from tokenmill.recipes.flags.key_listing import OptionKey
+from tokenmill.recipes.flags.key_schema import Schema
+from tokenmill.recipes.flags.key_walking import list_members
 from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
+from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.flags.resources import (
     NodeFacts,
     describe_resized_gangs,
@@ -35,21 +39,17 @@ from tokenmill.recipes.flags.resources import (
     translate_resources,
 )
 from tokenmill.recipes.flags.resuming import drop_replaced_epochs, translate_resuming
-from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
-from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
-from tokenmill.recipes.flags.typed import TypedFlag
-from tokenmill.recipes.keys.options import OptionKey
-from tokenmill.recipes.keys.outline import RecipeOutline, read_mapping
-from tokenmill.recipes.keys.schema import Schema
-from tokenmill.recipes.keys.short import expand_overrides, preview_overrides
-from tokenmill.recipes.keys.standard import (
+from tokenmill.recipes.flags.short_keys import expand_overrides, preview_overrides
+from tokenmill.recipes.flags.standard import (
     RESOURCE_OPTIONS,
     STANDARD_OPTIONS,
     find_advice,
     find_hint,
     find_standard_name,
 )
-from tokenmill.recipes.keys.walking import list_members
+from tokenmill.recipes.flags.tables import assign_text_columns, read_json_schema
+from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
+from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import read_section

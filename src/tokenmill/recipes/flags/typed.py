@@ -6,8 +6,8 @@ from typing import Any
 
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
-from tokenmill.recipes.keys.schema import Schema, referred_name
-from tokenmill.recipes.keys.walking import list_members
+from tokenmill.recipes.flags.key_schema import Schema, referred_name
+from tokenmill.recipes.flags.key_walking import list_members
 
 __all__: list[str] = []
 

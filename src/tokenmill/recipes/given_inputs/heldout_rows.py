@@ -3,7 +3,7 @@
 import re
 
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 
 __all__: list[str] = []
 

@@ -12,18 +12,23 @@ from collections.abc import Collection, Iterator, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import InputError, TokenmillError
-from tokenmill.inputs.finder import input_url
-from tokenmill.listing import crawl, samples
-from tokenmill.listing.input_files import short_names
-from tokenmill.listing.locations import is_whole_dataset, list_input, list_whole_path
-from tokenmill.listing.options import ALL_SPLITS, SKIP_HELDOUT, split_options
-from tokenmill.listing.split_names import HELDOUT_SPLITS, find_split, find_untrained, join_file_names
+from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import find_run, is_job
 from tokenmill.run_folder.jobs.kinds import JobKind
+from tokenmill.run_folder.listing import crawl, samples
+from tokenmill.run_folder.listing.input_files import short_names
+from tokenmill.run_folder.listing.locations import is_whole_dataset, list_input, list_whole_path
+from tokenmill.run_folder.listing.options import ALL_SPLITS, SKIP_HELDOUT, split_options
+from tokenmill.run_folder.listing.split_names import (
+    HELDOUT_SPLITS,
+    find_split,
+    find_untrained,
+    join_file_names,
+)
 from tokenmill.run_folder.reading import folders_of
 
 __all__: list[str] = []
@@ -124,8 +129,8 @@ def _find_heldout(draft: RecipeDraft, text: str) -> tuple[list[str], list[str]]:
     if options.heldout or not _may_have_splits(files):
         return [], []
     # deferred: they need fsspec and urllib
-    from tokenmill.listing.dataset_splits import open_matches
-    from tokenmill.listing.heldout_files import find_heldout_files
+    from tokenmill.run_folder.listing.dataset_splits import open_matches
+    from tokenmill.run_folder.listing.heldout_files import find_heldout_files
 
     folder = open_matches(input_url(location), files)
     if folder is None:
@@ -211,7 +216,10 @@ def _find_suspects(listed: Sequence[storage.FileInfo]) -> set[str]:
     names = short_names(sorted(files))
     if not any(find_split(path) in HELDOUT_SPLITS for path in names.values()):
         return set()
-    from tokenmill.listing.heldout_files import list_dataset_paths, may_be_data  # deferred, as above
+    from tokenmill.run_folder.listing.heldout_files import (  # deferred, as above
+        list_dataset_paths,
+        may_be_data,
+    )
 
     by_path = {path: files[url] for url, path in names.items()}
     data_paths = list_dataset_paths(by_path)

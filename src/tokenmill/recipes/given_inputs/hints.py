@@ -6,11 +6,11 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.inputs.downloads import NAMED_INPUTS, TOKENIZER_INPUTS
-from tokenmill.inputs.finder import format_flag
-from tokenmill.listing import samples
+from tokenmill.executors.references.downloads import NAMED_INPUTS, TOKENIZER_INPUTS
+from tokenmill.executors.references.finder import format_flag
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.given_tokenizer import PREFIX
+from tokenmill.run_folder.listing import samples
 
 __all__: list[str] = []
 

@@ -1,7 +1,7 @@
 """Resolve a run folder or ``RUN@STEP`` that is given where a recipe reads a model or a tokenizer.
 
 ``recipes.stages`` runs this pass. A run has many outputs, so the job input that reads it decides which
-output is meant. ``inputs.run_results`` chooses the run's result, and ``inputs.checkpoint_names`` its
+output is meant. ``references.run_results`` chooses the run's result, and ``references.checkpoint_names`` its
 checkpoints.
 """
 
@@ -9,9 +9,8 @@ import shlex
 from collections.abc import Sequence
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.errors import InputError
-from tokenmill.inputs.checkpoint_names import (
+from tokenmill.executors.references.checkpoint_names import (
     ALL,
     StepName,
     find_all,
@@ -22,9 +21,9 @@ from tokenmill.inputs.checkpoint_names import (
     list_unfinished,
     parse_step_name,
 )
-from tokenmill.inputs.downloads import TOKENIZER_INPUTS
-from tokenmill.inputs.other_runs import results_of
-from tokenmill.inputs.run_results import (
+from tokenmill.executors.references.downloads import TOKENIZER_INPUTS
+from tokenmill.executors.references.other_runs import results_of
+from tokenmill.executors.references.run_results import (
     find_tokenizer,
     find_tokenizer_of_run,
     find_weights,
@@ -36,6 +35,7 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded

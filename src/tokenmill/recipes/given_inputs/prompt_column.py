@@ -15,7 +15,7 @@ from typing import Any
 
 from tokenmill.errors import TokenmillError
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.keys.outline import read_mapping
+from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import lay_out

@@ -9,16 +9,16 @@ import shlex
 from collections.abc import Mapping
 
 from tokenmill.errors import InputError
-from tokenmill.inputs.finder import format_flag, input_url
-from tokenmill.inputs.run_results import find_heldout, find_shards, is_run_folder, open_result
-from tokenmill.listing.file_types import find_type
-from tokenmill.listing.locations import list_input
-from tokenmill.listing.options import split_options
+from tokenmill.executors.references.finder import format_flag, input_url
+from tokenmill.executors.references.run_results import find_heldout, find_shards, is_run_folder, open_result
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.marks import refuse_released
 from tokenmill.run_folder.jobs.sources import files_of_port
+from tokenmill.run_folder.listing.file_types import find_type
+from tokenmill.run_folder.listing.locations import list_input
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage import paths
 

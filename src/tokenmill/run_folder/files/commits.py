@@ -21,7 +21,7 @@ from tokenmill.errors import InputError, StorageError
 from tokenmill.run_folder.files.layout import PER_GROUP, parse_numbers
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.files.versions import read_driver_version
-from tokenmill.telemetry import Counters, Report
+from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
 __all__ = ["PER_SEGMENT", "Commits", "merge_commits"]
 

@@ -12,7 +12,7 @@ import re
 from typing import NamedTuple
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import step_folder
+from tokenmill.run_folder.files.checkpoint_index import step_folder
 from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
 __all__: list[str] = []

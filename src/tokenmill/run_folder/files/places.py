@@ -21,7 +21,6 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder.files.paths import (
     find_run,
     is_job,
@@ -29,6 +28,7 @@ from tokenmill.run_folder.files.paths import (
     locate_run_file,
     parse_job_path,
 )
+from tokenmill.run_folder.listing.options import split_options
 
 __all__: list[str] = []
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
-from tokenmill.native.folders import find_lockable_folder
+from tokenmill.base.jit.folders import find_lockable_folder
 
 __all__: list[str] = []
 

@@ -39,10 +39,10 @@ from tokenmill.run_folder.jobs.notice import EarlySignal, parse_notice
 from tokenmill.run_folder.jobs.sweep import Sweep
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.record.fields import RunChoices
+from tokenmill.run_folder.reporting.telemetry import Counters, ProgressMeter, Report
 from tokenmill.run_folder.task.document_watch import DocumentWatch
 from tokenmill.run_folder.task.pace import Pace
 from tokenmill.run_folder.task.world import TaskWorld
-from tokenmill.telemetry import Counters, ProgressMeter, Report
 
 __all__ = [
     "GangPart",

@@ -1,7 +1,7 @@
 """Find the local files that a job's options name, such as a blocklist or a classifier.
 
-They are not among the job's inputs, but their content decides its result. ``inputs.edits`` compares those of
-built-in options as inputs. Those of custom options count as code: see ``executors.frozen.unfrozen``.
+They are not among the job's inputs, but their content decides its result. ``references.edits`` compares those
+of built-in options as inputs. Those of custom options count as code: see ``executors.frozen.unfrozen``.
 """
 
 from collections.abc import Iterator, Mapping

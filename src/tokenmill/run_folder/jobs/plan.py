@@ -20,12 +20,12 @@ from typing import Any, overload
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
-from tokenmill.listing.file_formats import SPLITTABLE, is_splittable
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
 from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes, with_other_inputs
+from tokenmill.run_folder.listing.file_formats import SPLITTABLE, is_splittable
+from tokenmill.run_folder.listing.input_files import InputFile
 
 __all__ = ["SPLITTABLE", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.jobs.ports import Function
+from tokenmill.run_folder.listing.input_files import InputFile
 
 __all__: list[str] = []
 

@@ -20,11 +20,11 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import InputError
-from tokenmill.listing.input_files import InputFile
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.files.paths import locate_job_folder, parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
+from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.versions import has_tag
 
 __all__ = ["Source", "digest_of"]

@@ -30,10 +30,10 @@ from typing import Any, TextIO
 from urllib.parse import quote, unquote
 
 from tokenmill import storage
+from tokenmill.base.jit.folders import user_cache
 from tokenmill.errors import ConfigError
-from tokenmill.html.units import printable
-from tokenmill.native.folders import user_cache
 from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
+from tokenmill.run_folder.reporting.units import printable
 from tokenmill.run_folder.secrets.streams import filter_stream
 
 __all__ = [

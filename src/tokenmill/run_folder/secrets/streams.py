@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TextIO, cast
 
-from tokenmill.html.units import printable
+from tokenmill.run_folder.reporting.units import printable
 
 __all__: list[str] = []
 

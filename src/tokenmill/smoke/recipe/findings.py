@@ -1,10 +1,10 @@
 """Describe how the smoke test of a recipe differs from the real run, and what it therefore cannot show."""
 
 from tokenmill.config.differences import find_differences
-from tokenmill.html import units
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.reporting import units
 from tokenmill.smoke.recipe.sampling import InputSample
 from tokenmill.smoke.recipe.shrinking import TinyRecipe
 

@@ -12,8 +12,8 @@ from tokenmill.errors import InputError, JobError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.control.polling import DriverScope, RunObserver
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.executors.references.downloads import download_models
 from tokenmill.executors.run_state import JobStatus
-from tokenmill.inputs.downloads import download_models
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Recipe

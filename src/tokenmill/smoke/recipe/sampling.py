@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.listing.input_files import InputFile
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.plan import sample
 from tokenmill.run_folder.jobs.sizes import measured_input
 from tokenmill.run_folder.ledger import input_files
+from tokenmill.run_folder.listing.input_files import InputFile
 
 __all__: list[str] = []
 

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from tokenmill import storage
 from tokenmill.alignment.weights import SCORE
-from tokenmill.checkpoint.index import INDEX_NAME, ORIGIN_KEY, State, read_index, state_of
 from tokenmill.models.carried import TRAINED_PREFIX, Carried
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY
 from tokenmill.models.parameters import initialise
@@ -24,6 +23,7 @@ from tokenmill.models.shrinking import shrink_model
 from tokenmill.models.stored import find_model
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, ORIGIN_KEY, State, read_index, state_of
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.checkpointing.importing import describe_import, write_checkpoint

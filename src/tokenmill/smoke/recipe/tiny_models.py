@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 
 from tokenmill.alignment.planning.origins import sizes_at
 from tokenmill.executors.planning.estimate import EstimateRequest
-from tokenmill.html import units
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Recipe, Sharding
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

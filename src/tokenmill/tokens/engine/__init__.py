@@ -22,8 +22,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.base.system import read_private_bytes
-from tokenmill.native.memory import release_freed_memory
 from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.translation import SEPARATOR, Translation, translate
 

@@ -12,7 +12,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenmill.checkpoint.index import (
+from tokenmill.config.differences import find_differences
+from tokenmill.config.values import added, check_range, unknown
+from tokenmill.errors import ConfigError, InputError
+from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
+from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, omits_unused
+from tokenmill.models.origins import KnownModel, naming_job
+from tokenmill.models.tuning import MergePart, Tuning, TuningStage
+from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import (
     CARRIED_KEY,
     CARRIED_PREFIX,
     CONTEXT_KEY,
@@ -22,14 +30,6 @@ from tokenmill.checkpoint.index import (
     TUNING_KEY,
     State,
 )
-from tokenmill.config.differences import find_differences
-from tokenmill.config.values import added, check_range, unknown
-from tokenmill.errors import ConfigError, InputError
-from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin, checker
-from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, omits_unused
-from tokenmill.models.origins import KnownModel, naming_job
-from tokenmill.models.tuning import MergePart, Tuning, TuningStage
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
@@ -48,7 +48,7 @@ from tokenmill.training.checkpointing.pretrained_config import files_of
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from tokenmill.checkpoint.tensor_files import Checkpoint
+    from tokenmill.models.checkpoint.tensor_files import Checkpoint
 
 __all__ = ["AverageConfig", "run"]
 
@@ -225,7 +225,7 @@ def run(config: AverageConfig, task: Task) -> None:
 
 def _open_latest(task: Task, name: str, last: int) -> list["Checkpoint"]:
     """Open the ``last`` latest checkpoints of an input (all if 0), sorted by step."""
-    from tokenmill.checkpoint.tensor_files import open_pieces
+    from tokenmill.models.checkpoint.tensor_files import open_pieces
 
     pieces_by_folder: dict[str, list[Piece]] = defaultdict(list)
     for piece in task.inputs(name):

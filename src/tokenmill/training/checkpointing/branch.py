@@ -6,12 +6,12 @@ module does not import torch.
 
 from typing import TYPE_CHECKING
 
-from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.training.trainer_config import TrainerConfig
 
 if TYPE_CHECKING:
-    from tokenmill.checkpoint.tensor_files import Checkpoint
+    from tokenmill.models.checkpoint.tensor_files import Checkpoint
 
 __all__: list[str] = []
 

@@ -25,8 +25,15 @@ from typing import Any
 import torch
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import (
+from tokenmill.config.differences import find_differences
+from tokenmill.errors import FormatError, IdentityError, StorageError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.continued import without_origin
+from tokenmill.models.layers.named import layer_code
+from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.collectives import Group, barrier, broadcast
+from tokenmill.run_folder.files.checkpoint_index import (
     CARRIED_KEY,
     CONTEXT_KEY,
     NUM_KEPT_CHECKPOINTS,
@@ -37,13 +44,6 @@ from tokenmill.checkpoint.index import (
     record_newest,
     storage_errors,
 )
-from tokenmill.checkpoint.tensor_files import Checkpoint, State
-from tokenmill.config.differences import find_differences
-from tokenmill.errors import FormatError, IdentityError, StorageError
-from tokenmill.models.continued import without_origin
-from tokenmill.models.layers.named import layer_code
-from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.parallel.collectives import Group, barrier, broadcast
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.history import TrainingHistory

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.quota.sharing import share_file
 

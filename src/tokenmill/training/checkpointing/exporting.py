@@ -17,13 +17,12 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import CARRIED_PREFIX, CONTEXT_KEY, NEW_TOKENS_KEY, TUNING_KEY
-from tokenmill.checkpoint.tensor_files import Checkpoint
-from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.config.values import plain
 from tokenmill.errors import IdentityError
 from tokenmill.models.carried import Carried, list_optional_parts
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
+from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.carried_export import CarriedExport
@@ -42,8 +41,14 @@ from tokenmill.models.mtp_weights import with_mtp, without_mtp
 from tokenmill.models.stored import UNTRAINED_TOKENS_NAME
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import (
+    CARRIED_PREFIX,
+    CONTEXT_KEY,
+    NEW_TOKENS_KEY,
+    TUNING_KEY,
+)
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import ProgressMeter
+from tokenmill.run_folder.reporting.telemetry import ProgressMeter
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.modelfile import MODELFILE_NAME
 from tokenmill.tokens.files import load_tokenizer

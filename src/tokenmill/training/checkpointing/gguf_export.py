@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import InputError
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer, path_of, quantize
 from tokenmill.models.gguf.writer import PACKED, write_gguf
 from tokenmill.models.transformer_config import TransformerConfig

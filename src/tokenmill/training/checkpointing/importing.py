@@ -14,13 +14,12 @@ import torch
 from torch import Tensor
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
-from tokenmill.checkpoint.sources import SourceFiles
-from tokenmill.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.errors import InputError
-from tokenmill.inputs.model_names import name_in_transformers
+from tokenmill.executors.references.model_names import name_in_transformers
 from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, with_unused
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.sources import SourceFiles
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
@@ -33,8 +32,9 @@ from tokenmill.models.stored import UNTRAINED_TOKENS_NAME, find_model, load_own_
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.encoders import split_encoders
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.telemetry import ProgressMeter
+from tokenmill.run_folder.reporting.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.compact import (

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from tokenmill.checkpoint.tensor_files import Checkpoint, Shape
+    from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
     from tokenmill.training.checkpointing.saving import LocalTensor
 
 __all__ = ["MASTER_PREFIX", "exact_name", "load_masters", "read_exact"]

@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.checkpoint.index import INDEX_NAME
 from tokenmill.config.differences import flatten, join_keys
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import without_origin
 from tokenmill.models.origins import KnownModel, config_at, model_at
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.jobs.ports import is_built_in
 
 __all__: list[str] = []

@@ -13,11 +13,11 @@ from pathlib import PurePath
 from typing import Any
 
 from tokenmill import __version__, storage
-from tokenmill.checkpoint.index import State
 from tokenmill.errors import TokenmillError
-from tokenmill.html.markdown import escape_markdown, read_front_matter, write_front_matter
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import MergePart, Tuning, TuningStage
+from tokenmill.run_folder.files.checkpoint_index import State
+from tokenmill.run_folder.reporting.markdown import escape_markdown, read_front_matter, write_front_matter
 
 __all__: list[str] = []
 

@@ -14,17 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import (
-    CONTEXT_KEY,
-    LAYER_CODE_KEY,
-    MERGE_KEY,
-    NEW_TOKENS_KEY,
-    ORIGIN_KEY,
-    TUNING_KEY,
-)
-from tokenmill.checkpoint.tensor_files import Checkpoint, State
-from tokenmill.checkpoint.views import CheckpointView
 from tokenmill.errors import ConfigError, IdentityError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -35,11 +24,22 @@ from tokenmill.executors.planning.estimate import (
     estimator,
 )
 from tokenmill.models.carried import Carried
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.compatibility import Change, has_change
+from tokenmill.run_folder.files.checkpoint_index import (
+    CONTEXT_KEY,
+    LAYER_CODE_KEY,
+    MERGE_KEY,
+    NEW_TOKENS_KEY,
+    ORIGIN_KEY,
+    TUNING_KEY,
+)
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer

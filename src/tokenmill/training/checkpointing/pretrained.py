@@ -11,7 +11,7 @@ An imported model can be the ``checkpoint`` input of any training, evaluation or
 """
 
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.inputs.queued_models import refuse_replaced_models
+from tokenmill.executors.references.queued_models import refuse_replaced_models
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads

@@ -26,7 +26,10 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from tokenmill import moved, storage
-from tokenmill.checkpoint.index import (
+from tokenmill.config.values import build
+from tokenmill.errors import FormatError, StorageError
+from tokenmill.run_folder.changes import differ_by_edit
+from tokenmill.run_folder.files.checkpoint_index import (
     INDEX_NAME,
     NEWEST_NAME,
     State,
@@ -36,9 +39,6 @@ from tokenmill.checkpoint.index import (
     state_of,
     step_folder,
 )
-from tokenmill.config.values import build
-from tokenmill.errors import FormatError, StorageError
-from tokenmill.run_folder.changes import differ_by_edit
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.jobs.plan import load_header

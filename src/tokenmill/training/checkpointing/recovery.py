@@ -24,11 +24,11 @@ from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import INDEX_NAME, known_steps, record_newest, storage_errors
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.errors import FormatError, GangError, NodeError, StorageError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
 from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, remove_requests
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage import lookup

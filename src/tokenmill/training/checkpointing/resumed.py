@@ -13,11 +13,11 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import has_index, read_metrics
-from tokenmill.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.errors import FormatError, IdentityError, InputError, StorageError, TokenmillError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.operations.curves.curve_files import copy_curve_files
+from tokenmill.run_folder.files.checkpoint_index import has_index, read_metrics
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT

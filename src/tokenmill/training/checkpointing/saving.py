@@ -18,9 +18,9 @@ from typing import Any, Literal
 from torch import Tensor, nn
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.tensor_files import Box
 from tokenmill.errors import StorageError
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement

@@ -7,12 +7,11 @@ module before the model is built.
 import contextlib
 from dataclasses import dataclass, replace
 
-from tokenmill.checkpoint import tensor_files
-from tokenmill.checkpoint.index import NEW_TOKENS_KEY
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, FormatError, InputError, StorageError
 from tokenmill.models.carried import count_mtp_layers
+from tokenmill.models.checkpoint import tensor_files
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.continued import (
     check_tensors,
     continued_model,
@@ -22,6 +21,7 @@ from tokenmill.models.continued import (
 )
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.resumed import read_own_state
 from tokenmill.training.trainer_config import TrainerConfig

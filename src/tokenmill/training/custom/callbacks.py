@@ -20,7 +20,7 @@ from torch import Tensor
 from tokenmill.config.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.telemetry import finite
+from tokenmill.run_folder.reporting.telemetry import finite
 from tokenmill.training.custom.interfaces import BEFORE_UPDATE, CALLBACK, Callback, metric_names
 from tokenmill.training.custom.steps import Edit, FinishedStep, PendingStep
 from tokenmill.training.custom.weight_guard import WeightGuard

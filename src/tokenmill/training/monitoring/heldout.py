@@ -11,7 +11,7 @@ from typing import Any
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.telemetry import finite
+from tokenmill.run_folder.reporting.telemetry import finite
 from tokenmill.training.learner import Learner
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData

@@ -6,7 +6,7 @@
 from typing import Any
 
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import finite
+from tokenmill.run_folder.reporting.telemetry import finite
 from tokenmill.training.learner import Learner, StepResult
 from tokenmill.training.monitoring.causality import check_causality
 from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig

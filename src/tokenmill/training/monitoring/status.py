@@ -13,16 +13,16 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, step_folder
 from tokenmill.errors import TokenmillError
 from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, step_folder
 from tokenmill.run_folder.files.training_status import (
     TrainingStatus,
     read_training_statuses,
     write_training_status,
 )
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.telemetry import STATUS_SECONDS, Throttle, finite
+from tokenmill.run_folder.reporting.telemetry import STATUS_SECONDS, Throttle, finite
 
 __all__ = ["StatusWriter"]
 

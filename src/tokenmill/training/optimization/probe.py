@@ -22,9 +22,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from tokenmill.checkpoint.index import STORED_DTYPES
 from tokenmill.config.custom import blaming, name_of, source_of
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.checkpoint_index import STORED_DTYPES
 from tokenmill.training.optimization.class_options import (
     checked_options,
     find_optimizer,

@@ -6,8 +6,8 @@ that continues an earlier one keeps that run's dtype.
 
 from dataclasses import replace
 
-from tokenmill.checkpoint import tensor_files
 from tokenmill.config.values import build
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.rounded_buffers import check_rounded_buffers
 from tokenmill.parallel.collectives import World, gather_objects

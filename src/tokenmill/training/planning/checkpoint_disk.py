@@ -7,7 +7,7 @@ import math
 from dataclasses import asdict, dataclass, replace
 
 from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
-from tokenmill.html import units
+from tokenmill.run_folder.reporting import units
 
 __all__ = ["CheckpointPlan", "checkpoint_bytes", "weight_bytes", "with_checkpoints"]
 

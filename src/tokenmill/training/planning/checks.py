@@ -10,7 +10,6 @@ are known. ``start`` is the model of the input ``checkpoint``, and ``prefix`` is
 import dataclasses
 from collections.abc import Sequence
 
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
@@ -30,6 +29,7 @@ from tokenmill.models.layers.named import BASES
 from tokenmill.models.origins import KnownModel, model_at, naming_job, positions_warning, token_inputs
 from tokenmill.models.presets import PRESETS, preset
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.tokens.origins import Vocabulary, check_same, shards_at, tokenizer_at
 from tokenmill.tokens.special import END_TOKEN

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.tokens.origins import shards_at
 from tokenmill.training.mixture_weights import INPUT as WEIGHTS_INPUT
 from tokenmill.training.planning.text_size import estimate_tokens

@@ -11,7 +11,6 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from tokenmill.base.installer import extra_hint
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import (
     EstimateRequest,
@@ -20,8 +19,9 @@ from tokenmill.executors.planning.estimate import (
     JobEstimate,
     problem_text,
 )
-from tokenmill.html.units import counted
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.hardware import Hardware
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning import sizing

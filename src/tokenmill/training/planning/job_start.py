@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint import tensor_files
 from tokenmill.kernels.jit import triton_obstacle
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.planning.calibration import describe_gpu

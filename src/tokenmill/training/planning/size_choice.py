@@ -227,7 +227,9 @@ def typical_flops(hardware: Hardware, dtype: str, num_threads: int, *, is_gpu: b
 
 
 def _hardware(config: SizingConfig) -> Hardware:
-    from tokenmill.inputs.named_files import load_hardware  # deferred: a rank may lack a YAML parser
+    from tokenmill.executors.references.named_files import (
+        load_hardware,  # deferred: a rank may lack a YAML parser
+    )
 
     return load_hardware(config.hardware)
 

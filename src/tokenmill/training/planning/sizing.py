@@ -16,11 +16,18 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
 from tokenmill.config.values import Place, build, plain
 from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.continued import is_model_pin
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    State,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, ports, role

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin
-from tokenmill.listing.file_formats import COMPRESSIONS
-from tokenmill.listing.file_types import find_type
+from tokenmill.run_folder.listing.file_formats import COMPRESSIONS
+from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN, COMPRESSED_BYTES_PER_TOKEN
 
 __all__ = ["estimate_file_tokens", "estimate_tokens"]

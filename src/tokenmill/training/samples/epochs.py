@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, read_index, state_of
 from tokenmill.errors import TokenmillError
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder

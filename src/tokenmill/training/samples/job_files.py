@@ -4,7 +4,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import INDEX_NAME, State, list_steps, read_index, state_of, step_folder
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    State,
+    list_steps,
+    read_index,
+    state_of,
+    step_folder,
+)
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 

@@ -8,9 +8,9 @@ import itertools
 import torch
 from torch import Tensor
 
-from tokenmill.checkpoint.tensor_files import Checkpoint
 from tokenmill.config.values import build
 from tokenmill.kernels.cross_entropy import IGNORED
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.layers.named import check_layer_code
 from tokenmill.models.mtp_weights import without_mtp
 from tokenmill.models.rope import all_tables

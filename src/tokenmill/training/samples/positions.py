@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from tokenmill.checkpoint.index import State
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.mixture import OrderOptions, StagedMixture
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.tokens.shuffling import SourceOrder

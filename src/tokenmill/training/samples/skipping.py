@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.checkpoint.index import State
 from tokenmill.errors import ConfigError
+from tokenmill.run_folder.files.checkpoint_index import State
 
 __all__ = ["SKIP_OPTIONS", "SkippedData", "format_ranges", "parse_ranges"]
 

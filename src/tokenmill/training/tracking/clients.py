@@ -22,7 +22,7 @@ from tokenmill.base.internals import missing_internal
 from tokenmill.config.differences import flatten, join_keys
 from tokenmill.operations.curves.logged_steps import on_usual_sample
 from tokenmill.run_folder.files.removal import Remover
-from tokenmill.telemetry import Number
+from tokenmill.run_folder.reporting.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
 
 __all__: list[str] = []

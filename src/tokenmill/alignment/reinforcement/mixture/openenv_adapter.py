@@ -24,11 +24,11 @@ from tokenmill.alignment.reinforcement.mixture.members import (
 from tokenmill.alignment.reinforcement.mixture.policy_client import ask_policy, open_client
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint, AgentFunction
 from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
+from tokenmill.base.extras import optional
 from tokenmill.config.values import check_range, unknown
 from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint
+from tokenmill.base.extras import optional
 from tokenmill.errors import ContextLengthError, TrainingError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -24,8 +24,8 @@ from typing import Any
 import numpy as np
 
 from tokenmill.base.child_python import same_path_command
+from tokenmill.base.extras import optional
 from tokenmill.errors import TrainingError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -27,12 +27,12 @@ from tokenmill.alignment.reinforcement.mixture.members import (
     hash_task,
 )
 from tokenmill.alignment.reinforcement.multi_turn.agents import KEY_HEADER, AgentEndpoint, AgentFunction
+from tokenmill.base.extras import optional
 from tokenmill.base.installer import install_hint
 from tokenmill.config.values import check_range, plain
 from tokenmill.errors import ConfigError, TokenmillError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_TASKS, lower_limit
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

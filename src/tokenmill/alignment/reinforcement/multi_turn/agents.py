@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.config.custom import import_custom
 from tokenmill.errors import ConfigError
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

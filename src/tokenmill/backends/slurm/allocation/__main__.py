@@ -24,10 +24,10 @@ from tokenmill.executors.control.driver import Driver
 from tokenmill.executors.control.polling import poll_until_done
 from tokenmill.executors.launch import STOPPED_MARK, Launch, record_intent
 from tokenmill.executors.sites.site import Site
-from tokenmill.html.units import counted
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

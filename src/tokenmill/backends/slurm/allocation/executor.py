@@ -43,11 +43,11 @@ from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.planning.groups import find_trainer
 from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.executors.sites.site import Site
-from tokenmill.html import units
 from tokenmill.run_folder.evidence.failures import GROWTH
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

@@ -8,11 +8,11 @@ and checkpoints with those that it had at its first launch here.
 from dataclasses import dataclass
 
 from tokenmill import storage
-from tokenmill.checkpoint.index import list_steps
 from tokenmill.executors.attempt import list_saved_progress
-from tokenmill.html.units import counted
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import list_sibling_folders, read_run
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.starts import read_starts
 
 __all__: list[str] = []

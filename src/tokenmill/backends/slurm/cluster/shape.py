@@ -19,9 +19,9 @@ from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
-from tokenmill.html.units import counted
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
+from tokenmill.run_folder.reporting.units import counted
 
 __all__ = ["choose_tasks_per_node", "count_needed_nodes", "find_partitions", "with_shape"]
 

@@ -26,7 +26,7 @@ from tokenmill.executors.planning.estimate import problem_text
 from tokenmill.executors.refusals import RunCheck
 from tokenmill.executors.sites.command_line import with_options
 from tokenmill.executors.sites.site import Site
-from tokenmill.html import units
+from tokenmill.run_folder.reporting import units
 
 __all__: list[str] = []
 

@@ -15,7 +15,7 @@ from tokenmill.base.environment import variables
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.waiting.reasons import find_wait_cause
-from tokenmill.html.units import counted
+from tokenmill.run_folder.reporting.units import counted
 
 __all__: list[str] = []
 

@@ -19,13 +19,13 @@ from tokenmill.backends.pool.workers import WorkerPool
 from tokenmill.backends.slurm.scripts.arithmetic import read_packing
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import read_allocated_bytes, set_defaults, variable, variables
+from tokenmill.base.jit.folders import use_node_caches
 from tokenmill.errors import TokenmillError
 from tokenmill.executors import task_process, worker
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.entry_process import limit_threads, show_share
 from tokenmill.executors.machine_gpus import GpuIds, share, visible_gpus
 from tokenmill.executors.stop import Stop
-from tokenmill.native.folders import use_node_caches
 from tokenmill.run_folder.ledger import JobFolder
 
 __all__: list[str] = []

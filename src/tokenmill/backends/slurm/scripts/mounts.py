@@ -29,9 +29,6 @@ from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.sites.container import Container, HostView
 from tokenmill.executors.sites.expansion import predict_variables
 from tokenmill.executors.sites.site import Site
-from tokenmill.listing import crawl, samples
-from tokenmill.listing.locations import list_input, read_pin
-from tokenmill.listing.options import split_options
 from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.paths import is_job, split_job_url
 from tokenmill.run_folder.files.versions import code_digest
@@ -40,6 +37,9 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_import_in_place
+from tokenmill.run_folder.listing import crawl, samples
+from tokenmill.run_folder.listing.locations import list_input, read_pin
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 
 __all__ = ["host_view", "mounts_of"]

@@ -6,12 +6,12 @@ The module also encodes the sorted bit positions of sparse filters as variable-l
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline
 from tokenmill.data.dedup.compared import MIN_UNSPACED_SHARE, num_unspaced
 from tokenmill.data.words.chunks import Offsets, ngram_hashes
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Ints
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
-from tokenmill.native import compiled, compiled_inline
 
 __all__: list[str] = []
 

@@ -33,7 +33,7 @@ from tokenmill.data.dedup.tables import table_writer
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import divisible, workload
-from tokenmill.telemetry import Report
+from tokenmill.run_folder.reporting.telemetry import Report
 
 __all__ = ["ClustersConfig", "run_clusters"]
 

@@ -7,6 +7,7 @@ here adjust that for forum threads, listings, lists after a colon, code, formula
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.context import to_chances
 from tokenmill.data.extraction.fast.features import (
     COLON,
@@ -20,7 +21,6 @@ from tokenmill.data.extraction.fast.features import (
 from tokenmill.data.extraction.fast.markup import UNSEEN
 from tokenmill.data.extraction.fast.names import group_bits, tag_number
 from tokenmill.data.extraction.fast.scan import ScannedPage
-from tokenmill.native import compiled, compiled_inline, compiled_lean
 
 __all__ = ["choose_blocks", "choose_by_score", "follow_colons"]
 

@@ -9,10 +9,10 @@ Stacked learning: Cohen & Carvalho 2005, IJCAI.
 
 import numpy as np
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.extraction.fast.features import LENGTH, Floats, find_firsts
 from tokenmill.data.extraction.fast.page_features import NUM_PAGE_FEATURES
 from tokenmill.data.extraction.fast.scan import ScannedPage
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["NUM_ALL_FEATURES", "add_context", "to_chances"]
 

@@ -13,10 +13,10 @@ so that every machine gets the same bits.
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.markup import Data, word_groups
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, HEADING, Names, names, tag_number
 from tokenmill.data.extraction.fast.scan import Records, ScannedPage
-from tokenmill.native import compiled, compiled_inline, compiled_lean
 
 __all__ = [
     "COLON",

@@ -12,8 +12,8 @@ unsigned, which spares Numba its test for negative ones.
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, PAGE_TYPES, Names, group_bits, name_key
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = [
     "HIDDEN",

@@ -11,10 +11,10 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_lean
 from tokenmill.data.extraction.fast.features import ENDING, GROUP_COLUMNS, NUM_ENDINGS, TAG, Floats
 from tokenmill.data.extraction.fast.names import TAGS
 from tokenmill.data.extraction.fast.page_features import SHARE_COLUMNS
-from tokenmill.native import compiled_lean
 
 __all__ = ["BlockNetwork", "network_inputs", "network_scores", "read_network"]
 

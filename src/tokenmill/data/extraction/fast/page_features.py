@@ -11,6 +11,7 @@ the other training pages, so the models would otherwise learn to recognise a pag
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.extraction.fast.features import LENGTH, LINKS, MASS, NUM_FEATURES, Floats, find_firsts
 from tokenmill.data.extraction.fast.markup import UNSEEN, find_byte, word_groups
 from tokenmill.data.extraction.fast.names import (
@@ -26,7 +27,6 @@ from tokenmill.data.extraction.fast.names import (
     tag_number,
 )
 from tokenmill.data.extraction.fast.scan import ScannedPage
-from tokenmill.native import compiled, compiled_lean
 
 __all__ = ["NUM_PAGE_FEATURES", "SHARE_COLUMNS", "add_page_features"]
 

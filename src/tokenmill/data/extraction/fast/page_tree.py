@@ -9,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.markup import Data, count_tags
 from tokenmill.data.extraction.fast.names import group_bits
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = [
     "BLOCK_TYPE",

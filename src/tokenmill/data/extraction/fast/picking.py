@@ -8,11 +8,11 @@ output arrays.
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.inline import CODE_MARK
 from tokenmill.data.extraction.fast.markup import Data
 from tokenmill.data.extraction.fast.names import tag_number
 from tokenmill.data.extraction.fast.page_tree import Records
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__: list[str] = []
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast import names as kinds
 from tokenmill.data.extraction.fast.formulas import write_formulas
@@ -74,7 +75,6 @@ from tokenmill.data.extraction.fast.page_tree import (
     end_block,
     new_tree,
 )
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = ["BLOCK_TYPE", "ELEMENT_TYPE", "NEWEST_VERSION", "Records", "ScannedPage", "scan"]
 

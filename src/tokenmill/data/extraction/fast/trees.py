@@ -15,8 +15,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.features import Floats
-from tokenmill.native import compiled_inline, compiled_lean
 
 __all__ = ["HOPELESS", "TREE_DEPTH", "Forest", "read_forest", "score_rows"]
 

@@ -13,8 +13,8 @@ from decimal import Decimal
 from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.base.extras import optional
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

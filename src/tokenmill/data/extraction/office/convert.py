@@ -8,13 +8,13 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from tokenmill.base.extras import optional
 from tokenmill.base.internals import require_internal
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.documents import OLE_SIGNATURE, convert_document
 from tokenmill.data.extraction.office.mail import Attachment, LeftOut, Part, decode_text, read_eml, read_msg
 from tokenmill.data.extraction.office.package import find_left_out
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

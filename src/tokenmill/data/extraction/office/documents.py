@@ -10,6 +10,7 @@ import re
 import zipfile
 from html import escape
 
+from tokenmill.base.extras import optional
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.cells import read_sparse_sheets
@@ -20,7 +21,6 @@ from tokenmill.data.extraction.office.prepare import prepare_package, prepare_rt
 from tokenmill.data.extraction.office.text_boxes import write_text_boxes
 from tokenmill.data.text.encodings import decode_html
 from tokenmill.data.text.html_detection import is_html
-from tokenmill.native import optional
 
 __all__: list[str] = []
 

@@ -8,7 +8,7 @@ Source: [MS-XLS], Excel Binary File Format: Row, ColInfo and FilePass.
 import io
 import struct
 
-from tokenmill.native import optional
+from tokenmill.base.extras import optional
 
 __all__: list[str] = []
 

@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from email.message import Message
 from typing import Any, NamedTuple
 
+from tokenmill.base.extras import optional
 from tokenmill.data.extraction.fast.layout import write_whole_page
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.documents import convert_document
 from tokenmill.data.text.encodings import decode_html
-from tokenmill.native import optional
 
 __all__: list[str] = []
 
