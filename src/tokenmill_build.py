@@ -10,8 +10,6 @@ from pathlib import Path
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
-__all__ = ["BuildPackage", "BuildSdist"]
-
 _MORE_SOURCES = ("src/tokenmill_build.py", "constraints.txt", "CHANGELOG.md", "CITATION.cff")
 
 

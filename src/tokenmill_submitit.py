@@ -11,8 +11,6 @@ from typing import Any
 
 import submitit
 
-__all__: list[str] = []
-
 
 class TokenmillExecutor(submitit.Executor):
     """Placeholder for tokenmill in submitit's table of executors.

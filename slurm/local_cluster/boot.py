@@ -17,8 +17,6 @@ from pathlib import Path
 from layout import CARDS, CLUSTER_MOUNT, NFS, SCRATCH, Cluster
 from machines import SWITCH, Machines
 
-__all__: list[str] = []
-
 # flags of mount(2)
 MS_RDONLY = 1
 MS_REMOUNT = 32

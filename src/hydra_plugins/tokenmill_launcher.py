@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from hydra.types import HydraContext, TaskFunction
     from omegaconf import DictConfig
 
-__all__: list[str] = []
-
 
 @dataclass
 class TokenmillLauncherConfig:

@@ -1,7 +1,7 @@
 from tokenmill.api import submitit as submitit
 from tokenmill.api.documents import read_documents
 from tokenmill.api.evaluating import evaluate
-from tokenmill.api.evaluation_run import Evaluation
+from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.export_steps import Export
 from tokenmill.api.exporting import export
 from tokenmill.api.function_map import map as map

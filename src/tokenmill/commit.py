@@ -7,8 +7,6 @@ installed, so it imports only the standard library.
 import subprocess
 from pathlib import Path
 
-__all__: list[str] = []
-
 RECORD_NAME = "commit.txt"
 """Name of the file inside the package in which a wheel or an sdist records its commit."""
 _DIGITS = 12

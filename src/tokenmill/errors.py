@@ -33,31 +33,6 @@ from typing import Any, Literal, NamedTuple
 
 from tokenmill.base.installer import extra_hint
 
-__all__ = [
-    "ConfigError",
-    "ContextLengthError",
-    "DivergenceError",
-    "EndpointError",
-    "FormatError",
-    "GangError",
-    "HangError",
-    "IdentityError",
-    "InputChangedError",
-    "InputError",
-    "JobError",
-    "MissingExtraError",
-    "NetworkError",
-    "NodeError",
-    "QueueFullError",
-    "StartError",
-    "StorageError",
-    "SubmissionError",
-    "TokenmillError",
-    "TrainingError",
-    "VersionError",
-    "WorldError",
-]
-
 ErrorTag = Literal[
     "",
     "cluster_limit",

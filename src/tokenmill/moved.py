@@ -29,8 +29,6 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-__all__ = ["MOVED", "NAMES", "Finder", "current_name", "first_name"]
-
 with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as _table:
     _ROWS = [[f"tokenmill.{name}" for name in line.split()] for line in _table if line[0].isalpha()]
 

@@ -21,7 +21,7 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.run_folder.reporting.telemetry import is_warning
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
 MERGE = "tokenmill.alignment.adapters.run_merge"
 SHORT = {"num_steps": 2, "batch_size": 4, "learning_rate": 0.01, "heldout_examples": 0}

@@ -17,7 +17,8 @@ from tokenmill import recipes
 from tokenmill.alignment.examples import Example, Examples, read_file
 from tokenmill.alignment.heldout.groups import MIN_USEFUL_GROUPS, HeldoutAmount, find_side
 from tokenmill.alignment.heldout.survey import split_questions
-from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
+from tokenmill.alignment.prepare import list_warnings, try_rows
+from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.templates import CHATML_TEMPLATE
 from tokenmill.alignment.rows import read_question
 from tokenmill.alignment.verdict.assessor import check_unseen

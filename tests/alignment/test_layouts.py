@@ -15,7 +15,7 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.microbatches import rows_of
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.weights import Role
-from tokenmill.kernels.log_probabilities import CHUNK_VALUES
+from tokenmill.kernels.sizes import CHUNK_VALUES
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.layers.delta_net import DeltaNetConfig
@@ -23,7 +23,7 @@ from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 from tokenmill.training.parallel_config import ParallelConfig
 
 PLAIN = preset("test", 320)

@@ -24,7 +24,7 @@ from tokenmill.models.presets import preset
 from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing.exporting import export_model
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
 ADD = "tokenmill.training.checkpointing.new_tokens.run"
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"

@@ -12,7 +12,7 @@ from tools.lib.ranks import pool, succeeded
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.training.checkpointing.exporting import export_model
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY, ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY, ModelExportConfig
 from tokenmill.training.parallel_config import ParallelConfig
 
 COMMON = {"dtype": "bfloat16", "num_steps": 2, "batch_size": 2, "heldout_examples": 0, "learning_rate": 1e-6}

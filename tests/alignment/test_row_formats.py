@@ -15,10 +15,11 @@ from typer.testing import CliRunner
 
 from tokenmill.alignment.examples import Answer, Example, marked_texts, read_file
 from tokenmill.alignment.preparing.templates import CHATML_TEMPLATE
-from tokenmill.alignment.rows import RowEncoder, RowError, first_question
+from tokenmill.alignment.rows import RowEncoder, first_question
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.operations.results import results_of
+from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.special import CONFIG_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

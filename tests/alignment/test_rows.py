@@ -13,11 +13,12 @@ from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import read_prompt
 from tokenmill.alignment.reinforcement.reward_samples import RewardSample
 from tokenmill.alignment.reinforcement.rewards import FunctionReward
-from tokenmill.alignment.rows import RowEncoder, RowError
+from tokenmill.alignment.rows import RowEncoder
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig, read_conversations
 from tokenmill.run_folder.jobs.job import Tolerance
 from tokenmill.tokens.chat.named_columns import NamedColumns
+from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME

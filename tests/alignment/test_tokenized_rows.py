@@ -7,8 +7,9 @@ import pytest
 
 import tokenmill
 from tests.support.chat_models import TEMPLATES, family
-from tokenmill.alignment.rows import RowEncoder, RowError
+from tokenmill.alignment.rows import RowEncoder
 from tokenmill.alignment.tokenized_rows import LABELLED_PADDING_NOTE, UNUSED_IDS_WARNING
+from tokenmill.tokens.chat.row_formats import RowError
 
 
 @pytest.fixture

@@ -16,10 +16,11 @@ from tokenmill.alignment.microbatches import IGNORED, rows_of
 from tokenmill.alignment.planning import duration
 from tokenmill.alignment.planning.checks import _check_generation_blocks
 from tokenmill.alignment.preferences.reward_model import RewardModelConfig, objective, scored_at_end
-from tokenmill.alignment.prepare import PrepareConfig, list_warnings, try_rows
+from tokenmill.alignment.prepare import list_warnings, try_rows
+from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.sources import plan_sources
 from tokenmill.alignment.preparing.templates import NO_BLOCKS_WARNING
-from tokenmill.alignment.rows import RowEncoder, RowError
+from tokenmill.alignment.rows import RowEncoder
 from tokenmill.alignment.session import Session, load_dated_tokenizer
 from tokenmill.alignment.verdict.answers import choose_scored
 from tokenmill.cli import app
@@ -31,6 +32,7 @@ from tokenmill.run_folder import ledger
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of, locate_run_file
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
+from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -19,14 +19,14 @@ from tools.lib.web_mock import Reply
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
-from tokenmill.inference.loading import tokenizer_of
 from tokenmill.inference.quantization.kept_answers import describe_kept_answers
+from tokenmill.inference.resolving import tokenizer_of
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.tuning import Tuning
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.training.checkpointing.importing import write_checkpoint
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
 # huggingface_hub calls its HTTP client in a deprecated way.
 pytestmark = pytest.mark.filterwarnings("ignore:Use .content=:DeprecationWarning")

@@ -11,7 +11,7 @@ from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.cli.editing.keys import list_keys
 from tokenmill.cli.editing.schema_builder import SchemaBuilder
-from tokenmill.data.pipeline import BlockConfig
+from tokenmill.data.builtin_blocks import BlockConfig
 
 
 def invoke(*words: str) -> Result:

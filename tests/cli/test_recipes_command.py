@@ -17,7 +17,7 @@ from typer.testing import CliRunner, Result
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.cli.recipes import STAGES
+from tokenmill.cli.recipe_text import STAGES
 from tokenmill.run_folder.graph import lay_out
 
 FOLDER = Path(__file__).parents[2] / "configs/recipes"

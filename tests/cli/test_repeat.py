@@ -526,7 +526,8 @@ def test_repeat_reads_excel_currency_cells_as_the_original_release_did(package, 
     book.save("in.xlsx")
     reading = "next(read_documents(task.inputs('text'), ReaderConfig(), account_of(task))).text.encode()"
     (package / "entry.py").write_text(
-        "from tokenmill.data.readers import ReaderConfig, account_of, read_documents\n"
+        "from tokenmill.data.pipeline import account_of\n"
+        "from tokenmill.data.readers import ReaderConfig, read_documents\n"
         + ENTRY.replace('Path(task.inputs("text")[0].url).read_bytes()', reading)
     )
     with monkeypatch.context() as released:

@@ -14,9 +14,10 @@ from tools.lib.office_files import build_docx, build_odt
 import tokenmill
 from tokenmill.api.planned_files import plan_files
 from tokenmill.data.extraction.worker import Worker
-from tokenmill.data.readers import ReaderConfig, account_of, read_again, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_again, read_documents
 from tokenmill.data.removal.hits import list_wholes
 from tokenmill.data.removal_rules.rules import Rules
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import FormatError, InputError, MissingExtraError
 from tokenmill.executors.references.contents import digest_content
 from tokenmill.operations.report_sections.files import build_text_warnings, format_files

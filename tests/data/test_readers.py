@@ -14,7 +14,7 @@ import zstandard
 
 from tokenmill import storage
 from tokenmill.data.document import Document, DocumentWriter, read_frames
-from tokenmill.data.formats.warc import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError, MissingExtraError
 from tokenmill.run_folder.jobs.job import Piece

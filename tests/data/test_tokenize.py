@@ -27,7 +27,8 @@ from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped, Tolerance
 from tokenmill.tokens.engine import Encoded, FastEngine
 from tokenmill.tokens.shards import TokenShard
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import Tokenizer
 
 WORDS = [
     "the",

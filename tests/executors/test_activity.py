@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from tokenmill import cli, storage
 from tokenmill.backends.queues import recipe_status
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.base.system import machine_id, start_time
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.array import work_array
 from tokenmill.executors.attempt import TaskPosition
@@ -30,7 +31,7 @@ from tokenmill.operations.explain import explain
 from tokenmill.operations.job_labels import state_label
 from tokenmill.operations.prometheus import render
 from tokenmill.operations.watch import Watcher
-from tokenmill.run_folder.leases import Heartbeat, LaunchMonitor, machine_id, start_time
+from tokenmill.run_folder.leases import Heartbeat, LaunchMonitor
 from tokenmill.run_folder.reading import driver_of
 from tokenmill.storage.sharing import user_name
 

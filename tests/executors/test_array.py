@@ -16,9 +16,10 @@ from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.queues import recipe_status
 from tokenmill.errors import JobError
-from tokenmill.executors.array import MANY_TASKS, MAX_LEASE_CONFLICTS, MAX_STANDBY_TASKS, _ArrayTask
+from tokenmill.executors.array import _ArrayTask
 from tokenmill.executors.attempt import TaskPosition
 from tokenmill.executors.control.driver import run_recipe
+from tokenmill.executors.leasing import MANY_TASKS, MAX_LEASE_CONFLICTS, MAX_STANDBY_TASKS
 from tokenmill.executors.stop import Stop
 from tokenmill.operations.cancel import cancel_shard
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding

@@ -18,7 +18,7 @@ from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.writing import run
-from tokenmill.kernels.attention import packed_sequences
+from tokenmill.kernels.attention_masks import packed_sequences
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset

@@ -12,7 +12,8 @@ from trained import TrainedModel
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
-from tokenmill.inference.loading import load_model, tokenizer_of
+from tokenmill.inference.loading import load_model
+from tokenmill.inference.resolving import tokenizer_of
 from tokenmill.inference.speculative.drafts import ModelDraft, load_draft
 from tokenmill.models.gguf.writer import write_gguf
 from tokenmill.models.huggingface.convert import hf_files

@@ -8,9 +8,10 @@ import transformers
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer

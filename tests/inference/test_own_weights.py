@@ -18,7 +18,8 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import TrainOptions, train
-from tokenmill.training.checkpointing.pretrained import ModelImportConfig, run_import
+from tokenmill.training.checkpointing.pretrained import run_import
+from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig
 
 MAPS = Path("/proc/self/maps")
 CONFIG = replace(preset("test", 300), hidden_size=64, head_dim=16, intermediate_size=96)

@@ -10,8 +10,7 @@ from tokenmill import storage
 from tokenmill.backends.slurm.commands.queue_view import QueueView
 from tokenmill.errors import InputError
 from tokenmill.executors.waiting.submissions import QueuedJob
-from tokenmill.inference.loading import folder_of
-from tokenmill.inference.resolving import resolve_model
+from tokenmill.inference.resolving import folder_of, resolve_model
 
 
 @pytest.mark.parametrize("suffix", ["", ":train.checkpoint"])

@@ -12,10 +12,9 @@ from tokenmill.kernels.attention import (
     attention_fused,
     attention_reference,
     attention_with_lse,
-    causal_mask,
     document_spans,
-    length_spans,
 )
+from tokenmill.kernels.attention_masks import causal_mask, length_spans
 
 KERNELS = {"reference": attention_reference, "fused": attention_fused, "choice": attention}
 

@@ -10,15 +10,13 @@ from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
 from tokenmill.inference.gpu.attention import GpuPass, PassIndices
 from tokenmill.kernels.attention import (
     ScoreOptions,
-    SlidingWindow,
     attention,
     attention_backward,
     attention_reference,
     attention_with_lse,
-    packed_sequences,
 )
 from tokenmill.kernels.attention_cuda import can_compile_attention
-from tokenmill.kernels.attention_masks import as_spans
+from tokenmill.kernels.attention_masks import SlidingWindow, as_spans, packed_sequences
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.kernels.libraries import flash_versions
 from tokenmill.kernels.libraries.attention_forms import FLASH_FORMS, AttentionForm, find_form

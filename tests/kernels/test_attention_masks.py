@@ -4,14 +4,8 @@ import pytest
 import torch
 
 from tokenmill.kernels import attention_tiled, jit
-from tokenmill.kernels.attention import (
-    ScoreOptions,
-    SlidingWindow,
-    attention,
-    attention_reference,
-    attention_with_lse,
-    packed_sequences,
-)
+from tokenmill.kernels.attention import ScoreOptions, attention, attention_reference, attention_with_lse
+from tokenmill.kernels.attention_masks import SlidingWindow, packed_sequences
 
 CPU = torch.device("cpu")
 

@@ -11,15 +11,8 @@ from torch.nn import functional
 from tokenmill.inference.quantization.quantised import QuantisedLinear
 from tokenmill.kernels import packed_products
 from tokenmill.kernels.cpu import panel_products
-from tokenmill.kernels.packed_products import (
-    BLOCK,
-    KINDS,
-    NF4,
-    PackedWeight,
-    pack,
-    product,
-    unpacked,
-)
+from tokenmill.kernels.packed_products import KINDS, NF4, PackedWeight, pack, product, unpacked
+from tokenmill.kernels.sizes import BLOCK
 
 
 def steps(packed: PackedWeight) -> torch.Tensor:

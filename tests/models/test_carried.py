@@ -42,7 +42,7 @@ from tokenmill.run_folder.files.checkpoint_index import read_index
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.importing import write_checkpoint
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 from tokenmill.training.planning.checks import check_training
 
 pytestmark = pytest.mark.not_quick

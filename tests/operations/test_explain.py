@@ -16,11 +16,11 @@ from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.base.system import start_time
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.explain import Explanation, explain, reason_in_words
 from tokenmill.operations.verify import repair, verify
-from tokenmill.run_folder.leases import start_time
 from tokenmill.run_folder.ledger import JobFolder
 
 

@@ -16,11 +16,11 @@ from run_folders import outputs
 from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
+from tokenmill.base.system import start_time
 from tokenmill.errors import IdentityError, StorageError, SubmissionError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import repair, verify
-from tokenmill.run_folder.leases import start_time
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.ranges import input_errors

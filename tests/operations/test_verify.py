@@ -16,13 +16,13 @@ from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
+from tokenmill.base.system import start_time
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.executors.launch import Executor
 from tokenmill.operations.gc import gc, totals
 from tokenmill.operations.verify import Damage, repair, verify
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.leases import start_time
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 

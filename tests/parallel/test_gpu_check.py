@@ -9,7 +9,8 @@ import torch
 from tools.lib.tasks import new_task
 
 from tokenmill.errors import ConfigError, NodeError
-from tokenmill.inference.engine import EngineConfig, task_engine
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import task_engine
 from tokenmill.parallel import gpu_check
 from tokenmill.parallel.gpu_check import check_matmul, choose_task_device
 from tokenmill.run_folder.jobs.job import GangPart, Resources, Task

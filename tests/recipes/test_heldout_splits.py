@@ -5,9 +5,9 @@ import pytest
 import tokenmill
 from tokenmill.config.yaml_values import load_yaml
 from tokenmill.errors import InputError
-from tokenmill.recipes.editions import EDITION
 from tokenmill.recipes.loading import find_recipe, list_recipes, load_edition, load_outline, load_recipe
 from tokenmill.run_folder.listing.locations import list_input
+from tokenmill.run_folder.record.fields import EDITION
 
 SKIP = "#heldout=skip"
 CORPUS_INPUTS = {"code", "crawl", "documents", "dump", "general", "good", "seeds", "sources", "text"}

@@ -9,8 +9,9 @@ import pytest
 from tokenmill import recipes
 from tokenmill.config import yaml_values
 from tokenmill.executors.references.finder import HOME
-from tokenmill.recipes.editions import EDITION, file_of_edition
+from tokenmill.recipes.editions import file_of_edition
 from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.record.fields import EDITION
 
 GOLDEN = Path(__file__).parent / "golden" / "identities.json"
 NAMES = sorted(path.stem for path in (Path(__file__).parents[2] / "configs" / "recipes").glob("*.yaml"))

@@ -13,7 +13,7 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
 SFT = ("inputs.model=hf", "inputs.conversations=rows.jsonl")
 NEW = "new_tokens.tokens=[<calc>, '${inputs.model}']"

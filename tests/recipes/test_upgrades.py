@@ -13,10 +13,10 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes import loading, upgrades
-from tokenmill.recipes.editions import EDITION, file_of_edition
+from tokenmill.recipes.editions import file_of_edition
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.workload import workload_of
-from tokenmill.run_folder.record.fields import RunChoices, RunRecord
+from tokenmill.run_folder.record.fields import EDITION, RunChoices, RunRecord
 from tokenmill.run_folder.record.stored import read_record, record_choices, write_record
 
 NO_MODEL = "jobs.extract.config.blocks=[{kind: url, list_path: 'input:lists'}]"

@@ -20,12 +20,13 @@ from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.batch.backends import EngineBackend
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import Penalties
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.speculative.drafts import NgramDraft
 from tokenmill.serving.app import make_app
 from tokenmill.serving.service import Service
-from tokenmill.tokens.tokenizer import END_TOKEN
+from tokenmill.tokens.special import END_TOKEN
 
 CHAT, TEXT = "/v1/chat/completions", "/v1/completions"
 TALK = [{"role": "user", "content": "the cat"}]

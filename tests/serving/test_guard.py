@@ -16,8 +16,8 @@ from tokenmill.cli import serve
 from tokenmill.errors import ConfigError, ContextLengthError, EndpointError
 from tokenmill.inference.api import grammars
 from tokenmill.inference.generation import batching
-from tokenmill.inference.generation.batching import TextRequest
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.serving import guard, masks
 from tokenmill.serving import service as service_module
 from tokenmill.serving.app import make_app

@@ -7,7 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.attention import Spans, attention_backward, attention_with_lse
+from tokenmill.kernels.attention import attention_backward, attention_with_lse
+from tokenmill.kernels.attention_masks import Spans
 from tokenmill.parallel import context_parallel
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.context_parallel import Kernels, local_positions, ring_attention, take_local

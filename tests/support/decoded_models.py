@@ -8,8 +8,9 @@ from gemma4_options import GEMMA4
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 

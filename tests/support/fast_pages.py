@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.scan import scan
-from tokenmill.data.extraction.fast.text import block_texts
 
 STORIES = {
     "en": [

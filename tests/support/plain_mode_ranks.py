@@ -10,7 +10,8 @@ from stage_programs import asked
 from tools.lib.parity_runs import AS_ON_GPUS, MODELS, gpu_paths, make_learner
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from tokenmill.inference.engine import Engine, EngineConfig
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
 from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from tokenmill.inference.generation.batching import SequenceState, TextRequest, TokenScore
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest, TokenScore
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer

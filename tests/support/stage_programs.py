@@ -12,9 +12,10 @@ from tools.lib.tasks import new_task
 from tokenmill.doctor.recipe.random_inputs import UntrainedCheckpoint
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, Score
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.decoding import Generated, Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.checking.fast_paths import is_on, job_scope, off_now
 from tokenmill.kernels.checking.verdicts import forcing_checks

@@ -33,13 +33,13 @@ from tokenmill.inference.generation.paged_cache import PagedSpan
 from tokenmill.inference.gpu.attention import PassIndices
 from tokenmill.kernels.attention import (
     ScoreOptions,
-    Spans,
     attention_reference,
     attention_triton,
     attention_with_lse,
     document_spans,
     soft_capped_backward,
 )
+from tokenmill.kernels.attention_masks import Spans
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.convolution import causal_convolution_reference, causal_convolution_triton
 from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton

@@ -6,7 +6,8 @@ import pytest
 import tokenizers
 from tokenizers import AddedToken, normalizers, pre_tokenizers
 
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import Tokenizer
 
 ADDED = [
     *(AddedToken(" " * count, normalized=True) for count in (2, 5, 3)),

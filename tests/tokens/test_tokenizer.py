@@ -16,7 +16,8 @@ import tokenizers
 
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.tokens.engine import Encoded, FastEngine, is_fast_safe
-from tokenmill.tokens.tokenizer import END_TOKEN, MAX_TRAINED_WORD, Tokenizer, TrainOptions, train
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import MAX_TRAINED_WORD, Tokenizer, TrainOptions, train
 
 ODD = [
     "",

@@ -13,7 +13,8 @@ from tokenizers import pre_tokenizers as pre
 from tokenmill.tokens.engine import is_fast_safe
 from tokenmill.tokens.engine.translation import build_prefix_pattern, list_digits
 from tokenmill.tokens.gguf_rules import RULES
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import Tokenizer
 
 MARK = "\u2581"
 PIECES = [

@@ -13,28 +13,21 @@ PROGRAM = Path(__file__).parents[2] / "tools/check_style"
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ('"""Whether it works."""\n__all__ = []\nMAX_ROWS = 1\nclass _Row: ...', [0, 0, 0, 0, 0, 0]),
-        ('__all__ = []\nrows = 1\n"""How many rows."""', [1, 0, 0, 0, 0, 0]),
-        ("__all__ = []\n_MOST_ROWS, MIN_ROWS = 2, 1", [0, 1, 0, 0, 0, 0]),
-        ("__all__ = []\nclass Row: ...", [0, 0, 1, 0, 0, 0]),
-        ("def f(): ...", [0, 0, 0, 0, 1, 0]),
-        ('"""A module without names."""', [0, 0, 0, 0, 1, 0]),
-        ('from os import sep\n__all__ = ["f", "sep", "X"]\ndef f(): ...\nX: int = 1', [0, 0, 0, 0, 0, 0]),
-        ('__all__ = ["inner", "os", "a"]\ndef f():\n    inner = os', [0, 0, 0, 3, 0, 0]),
-        ('__all__: list[str] = ["gone"]', [0, 0, 0, 1, 0, 0]),
-        ("__all__ = []\nfor each in []: ...\nclass _Row:\n    each: int", [0, 0, 0, 0, 0, 1]),
-        ("__all__ = []\na, b = f(), 1\nc, d = 1, 2", [0, 0, 0, 0, 0, 1]),
-        ("__all__ = []\nif a and (b := f()): ...\nif c := f(): ...", [0, 0, 0, 0, 0, 1]),
-        ("__all__ = []\nfor a in b if c else (): ...\n[a for a in (b if c else ())]", [0, 0, 0, 0, 0, 2]),
-        ("__all__ = []\na = 1 if b else 2 if c else 3", [0, 0, 0, 0, 0, 1]),
+        ('"""Whether it works."""\nMAX_ROWS = 1\nclass _Row: ...', [0, 0, 0, 0]),
+        ('rows = 1\n"""How many rows."""', [1, 0, 0, 0]),
+        ("_MOST_ROWS, MIN_ROWS = 2, 1", [0, 1, 0, 0]),
+        ("class Row: ...", [0, 0, 1, 0]),
+        ("for each in []: ...\nclass _Row:\n    each: int", [0, 0, 0, 1]),
+        ("a, b = f(), 1\nc, d = 1, 2", [0, 0, 0, 1]),
+        ("if a and (b := f()): ...\nif c := f(): ...", [0, 0, 0, 1]),
+        ("for a in b if c else (): ...\n[a for a in (b if c else ())]", [0, 0, 0, 2]),
+        ("a = 1 if b else 2 if c else 3", [0, 0, 0, 1]),
     ],
 )
 def test_check_style_counts_each_kind_of_violation_and_sets_exit_code(tmp_path, source, expected):
     for folder in ("src", "tools", "tests"):
         (tmp_path / folder).mkdir()
-    (tmp_path / "src/a.py").write_text(
-        "__all__ = []\nclass Row: ...\nclass _Row: ...\nnew_reign = foreign = 1"
-    )
+    (tmp_path / "src/a.py").write_text("class Row: ...\nclass _Row: ...\nnew_reign = foreign = 1")
     (tmp_path / "src/b.py").write_text(source)
     done = subprocess.run(
         [sys.executable, PROGRAM, "--root", tmp_path], capture_output=True, text=True, check=False

@@ -33,7 +33,7 @@ from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.training import continued
 from tokenmill.training.checkpointing.exporting import export_model
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 from tokenmill.training.optimization.optimizer_config import ParameterRule
 
 QWEN = replace(MODEL, qkv_bias=True, tied_embeddings=False, rope_theta=1e6)

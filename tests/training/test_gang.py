@@ -14,10 +14,11 @@ from training_runs import Inputs, files, metrics, one, steps
 from tokenmill.errors import ConfigError, GangError
 from tokenmill.executors.stop import Stop
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.parallel.devices import choose_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.training import training_loop
-from tokenmill.training.gang import choose_device, connect
+from tokenmill.training.gang import connect
 from tokenmill.training.learner import Learner
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer import run

@@ -24,7 +24,7 @@ from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.executors.references.named_files import load_hardware
-from tokenmill.inference.loading import folder_of
+from tokenmill.inference.resolving import folder_of
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.views import CheckpointView, ComputedTensor
@@ -35,7 +35,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.data_parallel import finish_step
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel

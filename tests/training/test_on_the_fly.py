@@ -18,9 +18,9 @@ from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.tokens.shards import TokenShard, TokenSource
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.tokenizer import train as train_tokenizer
-from tokenmill.training.loader import Loader, Stream
+from tokenmill.training.loader import Loader
 from tokenmill.training.on_the_fly import OnTheFlyConfig, run
-from tokenmill.training.streams import PackedStream, TokenStream
+from tokenmill.training.streams import PackedStream, Stream, TokenStream
 from tokenmill.training.trainer import run as run_trainer
 from tokenmill.training.trainer_config import TrainerConfig
 

@@ -16,7 +16,8 @@ from tools.lib.ranks import pool, succeeded
 from training_programs import one_world
 
 from tokenmill.executors.references.named_files import load_hardware
-from tokenmill.inference.engine import EngineConfig, task_engine
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import task_engine
 from tokenmill.kernels.checking import fast_paths
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, job_scope, off_now, turned_off
 from tokenmill.kernels.jit import triton_kernels

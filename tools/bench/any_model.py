@@ -31,7 +31,8 @@ from tokenmill.alignment.weights import Role
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.inference.loading import folder_of, load_model, lone_world
+from tokenmill.inference.loading import load_model, lone_world
+from tokenmill.inference.resolving import folder_of
 from tokenmill.models.checkpoint import tensor_files
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"

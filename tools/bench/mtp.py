@@ -29,7 +29,8 @@ from tools.lib.tasks import port
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
+from tokenmill.inference.generation.batching import Batcher, Draft
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.speculative.drafts import ModelDraft
 from tokenmill.inference.speculative.mtp import MtpDraft, load_mtp_draft

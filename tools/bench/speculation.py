@@ -24,7 +24,8 @@ from tools.lib.program import Row, machine, new_parser, new_row, report
 
 from tokenmill.api.model_options import TextOptions
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.speculative.drafts import load_draft
 

@@ -32,7 +32,7 @@ from tools.lib.alignment_jobs import write_rows
 from tools.lib.program import Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import print_versions, run_cli
 
-from tokenmill.inference.loading import folder_of
+from tokenmill.inference.resolving import folder_of
 from tokenmill.models.checkpoint.tensor_files import open_folder
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.loader import Loader

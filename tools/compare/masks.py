@@ -28,7 +28,8 @@ import tokenizers
 import transformers
 from tools.lib.program import new_parser, new_row, report
 
-from tokenmill.alignment.rows import RowEncoder, RowError
+from tokenmill.alignment.rows import RowEncoder
+from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.special import CONFIG_NAME, GENERATION_NAME, TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

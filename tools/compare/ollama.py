@@ -18,7 +18,7 @@ from tools.lib.chat_checkpoints import tokenmill, write_model
 from tools.lib.ollama_server import NUM_TOKENS, Ollama, require_programs, serve
 from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report, work_folder
 
-from tokenmill.inference.loading import folder_of, tokenizer_of
+from tokenmill.inference.resolving import folder_of, tokenizer_of
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.tokens.prompts import prompt_ids
 

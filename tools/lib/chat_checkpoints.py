@@ -16,7 +16,7 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing.importing import write_checkpoint
-from tokenmill.training.checkpointing.pretrained import files_of
+from tokenmill.training.checkpointing.pretrained_config import files_of
 
 SPECIAL = ["<|begin|>", "<|im_start|>", "<|im_end|>", "<|head|>", "<|body|>"]
 _TEXTS = (

@@ -3,8 +3,6 @@
 import importlib
 import sys
 
-__all__: list[str] = []
-
 _EARLIER_NAMES = {
     "tokenmill.config.values": "tokenmill.values",
     "tokenmill.config.yaml_values": "tokenmill.config",

@@ -22,8 +22,9 @@ from tokenmill.evaluation.metrics import Record, choice_scores
 from tokenmill.evaluation.scoring import score_items
 from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine
 from tokenmill.models.checkpoint.tensor_files import open_folder
+from tokenmill.parallel.devices import threads
 from tokenmill.tokens.files import read_companions
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -13,9 +13,10 @@ from tools.lib.extraction_threads import thread_html
 
 from tokenmill.data.extraction.agreement import token_list
 from tokenmill.data.extraction.extractors import extractor_of
+from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.features import LENGTH, MASS, Floats
 from tokenmill.data.extraction.fast.scan import ScannedPage, scan
-from tokenmill.data.extraction.fast.text import block_texts, describe_blocks
+from tokenmill.data.extraction.fast.text import describe_blocks
 
 __all__ = ["LabelledPage", "align", "bare", "label_pages", "shortened", "threads", "undeclared"]
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from tools.lib import program
 
-__all__: list[str] = []
-
 VARIABLE = "NO_FAULTS"
 """The option is kept in the environment, since workers inject many of the faults."""
 

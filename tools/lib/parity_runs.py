@@ -24,12 +24,13 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.training.learner import Learner
-from tokenmill.training.loader import Loader, Window
+from tokenmill.training.loader import Loader
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule
+from tokenmill.training.streams import Window
 
 SEQ_LEN, MICROBATCH_SIZE = 16, 2
 BATCHES = BatchSchedule.parse("0:8 512:16", seq_len=SEQ_LEN)  # grows after four steps

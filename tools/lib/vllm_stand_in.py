@@ -22,9 +22,9 @@ import torch
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import TextRequest
 from tokenmill.inference.generation.offline import sample_requests
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer
 

@@ -31,7 +31,7 @@ from tokenmill import recipes
 from tokenmill.alignment import loop, model, session, sft
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
-from tokenmill.alignment.planning.fit import choose, setup_of, usable_bytes
+from tokenmill.alignment.planning.fit import choose, setup_of
 from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.result import TunedWeights
 from tokenmill.alignment.saver import Saver
@@ -50,6 +50,7 @@ from tokenmill.parallel.devices import capped_allocator
 from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.planning import job_start
+from tokenmill.training.planning.fitting import usable_bytes
 
 __all__ = ["load", "numbered", "run_steps"]
 

@@ -11,10 +11,9 @@ from tools.null_cuda.device import counting
 from torch import Tensor
 
 from tokenmill.kernels import attention as kernels
-from tokenmill.kernels.attention import Mask, ScoreOptions, SlidingWindow, attention, packed_sequences
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import Mask, SlidingWindow, packed_sequences
 from tokenmill.kernels.jit import triton_kernels
-
-__all__: list[str] = []
 
 
 def _documents(size: int, device: torch.device) -> Mask:

@@ -36,8 +36,6 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.rendezvous import store_file
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 GPU = torch.device("cuda", 0)
 
 

@@ -38,8 +38,6 @@ from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import train
 
-__all__: list[str] = []
-
 TEXT = "the cat sat on the mat, the dog on the log. Question: why? Answer: because! "
 MODELS: Mapping[str, Mapping[str, Any]] = {
     "dense": {},

@@ -18,8 +18,9 @@ from tokenmill.errors import ConfigError
 from tokenmill.inference.api.scores import score_between_steps
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.gpu.cache import token_bytes
 from tokenmill.inference.gpu.first_step import compare_with_plain
 from tokenmill.inference.gpu.graphs import Graphs
@@ -35,8 +36,6 @@ from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
-
-__all__: list[str] = []
 
 TOP_P = SamplingConfig(temperature=0.8, top_p=0.9)
 LLAMA = preset("llama-8b", 128_256)

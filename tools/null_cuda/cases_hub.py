@@ -28,8 +28,6 @@ from tokenmill.run_folder.reporting.telemetry import NoTracker
 from tokenmill.training import training_loop
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _VOCAB_SIZE, _NUM_SPECIAL = 128_256, 256
 _LETTERS = "abcdefghijklmnopqrstuvwxyz"
 

@@ -41,8 +41,6 @@ from tokenmill.kernels.packed_products import KINDS, pack, product_triton, unpac
 from tokenmill.kernels.paged_flash import paged_attention_triton
 from tokenmill.models.presets import PRESETS
 
-__all__: list[str] = []
-
 _MAX_SHARED_AMD_BYTES = 65_536
 _compile = JITFunction.run  # before the stand-in replaces it
 

@@ -19,7 +19,8 @@ from torch import Tensor
 from torch.nn.attention import current_flash_attention_impl
 
 from tokenmill.kernels import adamw, gated_delta, grouped_mm, norm, ssd
-from tokenmill.kernels.attention import attention, packed_sequences
+from tokenmill.kernels.attention import attention
+from tokenmill.kernels.attention_masks import packed_sequences
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.kernels.libraries import checks
@@ -37,8 +38,6 @@ from tokenmill.training.optimization.optimizer import AdamW
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner
-
-__all__: list[str] = []
 
 GPU = torch.device("cuda", 0)
 _SCAN = "chunk_o.chunk_fwd_kernel_o"

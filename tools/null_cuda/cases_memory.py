@@ -17,8 +17,6 @@ from tools.null_cuda.cases_alignment import load, run_steps
 
 from tokenmill.errors import GpuMemoryError
 
-__all__: list[str] = []
-
 _UNPLANNED_BYTES = 20 * 10**9
 _MAX_ATTEMPTS = 5
 

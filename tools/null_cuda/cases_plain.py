@@ -11,9 +11,11 @@ from tools.null_cuda.cases import Rows, case
 from tools.null_cuda.device import counting, triton_launches
 from tools.null_cuda.replay import replay_rows
 
-from tokenmill.inference.engine import Engine, EngineConfig
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.kernels.checking.fast_paths import (
     FAST_PATHS,
@@ -30,8 +32,6 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig
-
-__all__: list[str] = []
 
 _DENSE = preset("test", 320)
 _EXPERTS = replace(_DENSE, experts=ExpertsConfig(num_experts=4, num_active=2, intermediate_size=32))

@@ -29,8 +29,9 @@ from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine, resolve_engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.quantization import gptq
 from tokenmill.inference.speculative import medusa_training
@@ -48,8 +49,6 @@ from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.serving import job as serve_job
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import TrainOptions, train
-
-__all__: list[str] = []
 
 TEXT = "the cat sat on the mat"
 TEMPLATE = "{% for m in messages %}{{ m['content'] }}{% endfor %}"

@@ -33,8 +33,6 @@ from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.planning.memory import TrainingLayout, memory_of
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _VOCAB_SIZE = 128_256
 
 

@@ -39,8 +39,6 @@ from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.planning.activations import MEAN_EXPERT_LOAD
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _TRAINER = "tokenmill.training.trainer.run"
 _IMPORT_SECONDS = sum(resource.getrusage(resource.RUSAGE_SELF)[:2])
 """CPU time of this process so far; a fork counts from zero."""

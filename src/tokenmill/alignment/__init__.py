@@ -24,5 +24,3 @@ package. The modules are:
 >>> leave_one_out(torch.tensor([[1.0, 0.0, 2.0]])).tolist()
 [[0.0, -1.5, 1.5]]
 """
-
-__all__: list[str] = []

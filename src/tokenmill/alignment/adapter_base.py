@@ -20,8 +20,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Fingerprint, Tuning
 from tokenmill.training.checkpointing.masters import read_exact
 
-__all__: list[str] = []
-
 Likeness = Literal["same", "rounded", "other", "unknown"]
 """Relation of two models' weights: equal, equal after rounding to 16 bits, different, or unknown."""
 _NUM_SAMPLED = 2048  # training in bfloat16 at a low learning rate changes only a small share of the weights

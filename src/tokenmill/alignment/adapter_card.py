@@ -17,8 +17,6 @@ from tokenmill.run_folder.reporting.markdown import escape_markdown
 from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing import model_card
 
-__all__ = ["build_card"]
-
 _BASE_KEY = "base_model_name_or_path"
 _CUSTOM_BLOCKS = b'"base_model.model.layers.'
 """Prefix of the tensor names in the adapter of a custom module.

@@ -19,8 +19,6 @@ from torch import Tensor
 
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 EMBED = "embed.weight"
 HEAD = "head.weight"
 _ROWS = "token_adapter.trainable_tokens_delta"

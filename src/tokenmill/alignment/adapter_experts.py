@@ -28,8 +28,6 @@ from tokenmill.models.huggingface.tensor_names import TensorPart
 from tokenmill.models.lora_factors import find_factor_names
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 PREFIX = "base_model.model."
 """The start of every key in an adapter's weights file."""
 Factors = dict[str, tuple[Tensor, Tensor]]

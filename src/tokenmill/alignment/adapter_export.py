@@ -29,8 +29,6 @@ from tokenmill.run_folder.lineage import find_writer
 from tokenmill.tokens.special import parse_companion
 from tokenmill.training.checkpointing.masters import exact_name
 
-__all__: list[str] = []
-
 
 def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
     """Return the PEFT files of the adapter in the folder ``url``, and its fine-tuning history.

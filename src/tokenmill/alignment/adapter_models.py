@@ -34,8 +34,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import import_model, publish_weights, write_checkpoint
 from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
 
-__all__: list[str] = []
-
 _FOR_TEXT = AdapterMergeConfig(nf4=None, text_only=True)
 """The options of a merge whose result tokenmill runs, which never uses an encoder."""
 _WHOLE = AdapterMergeConfig(nf4=None)

@@ -91,10 +91,8 @@ from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.masters import exact_name
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint
-
-__all__ = ["CONFIG_NAME", "WEIGHTS_NAME", "AdapterMergeConfig", "run_merge"]
 
 _log = logging.getLogger("tokenmill.alignment")
 

@@ -7,8 +7,6 @@ from torch import Tensor
 
 from tokenmill.alignment.microbatches import Microbatch
 
-__all__: list[str] = []
-
 
 class AuxiliaryLosses:
     """The auxiliary losses of one step on one rank, as means over the step's scored tokens.

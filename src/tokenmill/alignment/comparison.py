@@ -30,7 +30,8 @@ from tokenmill.alignment.planning.work import HeldModel, Sampled, Work
 from tokenmill.alignment.preferences.losses import agreement
 from tokenmill.alignment.preferences.pairs import ScoredSampling
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, max_added_tokens
-from tokenmill.alignment.reinforcement.rewards import Rewards, check_rewards, samples_of
+from tokenmill.alignment.reinforcement.reward_samples import samples_of
+from tokenmill.alignment.reinforcement.rewards import Rewards, check_rewards
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, sample, with_answers
 from tokenmill.alignment.reinforcement.unscored import check_unscored
 from tokenmill.alignment.session import Session, open_session
@@ -45,8 +46,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.training.option_effects import execution
 from tokenmill.training.parallel_model import evaluation_mode
-
-__all__ = ["ComparisonConfig", "run"]
 
 _START = "checkpoint"
 """Name of the input that holds the starting model."""

@@ -31,8 +31,6 @@ from tokenmill.training.option_effects import execution, fixed, learning, measur
 from tokenmill.training.schedules.lr import CustomShape, LearningRateSchedule, Shape
 from tokenmill.training.shared_options import ComputeOptions, LoopOptions
 
-__all__ = ["INPUTS", "LoraConfig", "ModelOptions", "OfflineConfig", "SamplingOptions", "TuningConfig"]
-
 INPUTS = ("checkpoint", "tokenizer", "examples")
 MIN_STEPS = 20
 """A training run with fewer steps than this gets a warning."""

@@ -25,8 +25,6 @@ from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.checkpointing.resumed import open_resumed
 
-__all__: list[str] = []
-
 _RECORD_NAME = "cpu_microbatch.json"
 """The record is not in the folder ``progress``, since any file there means that the job has saved work."""
 _MAX_MACHINE_SHARE = 0.75

@@ -21,8 +21,6 @@ from torch.nn import functional
 from tokenmill.alignment.microbatches import Microbatch
 from tokenmill.kernels.jit import apply
 
-__all__: list[str] = []
-
 _MAX_MASK_VALUES = 2**23  # per chunk of a mask; small enough for the reserve that the GPU memory plan leaves
 _HALF = 2**31
 """Half of the 32-bit range. Subtracting it maps an unsigned 32-bit number to an int32."""

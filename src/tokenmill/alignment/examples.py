@@ -25,19 +25,6 @@ from tokenmill.errors import FormatError, IdentityError, InputError, VersionErro
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskOutput
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "SPLITS",
-    "Answer",
-    "Example",
-    "Examples",
-    "Kind",
-    "marked_texts",
-    "max_tokens_of",
-    "open_output",
-    "read_file",
-    "tokenizer_sha256_of",
-]
-
 PROMPT_SETTINGS = ("system_prompt", "chat_template_kwargs", "has_tools")
 """The settings that determine a prompt, in addition to the chat template and the question."""
 _RECORDED_OPTIONS = ("source_weights", "public_weights", "source_rows", "template_date", "max_prompt_tokens")

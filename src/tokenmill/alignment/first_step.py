@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.planning.fitting import MAX_SHARE
 
-__all__: list[str] = []
-
 
 def open_checks(options: ModelOptions, task: Task, world: World, fit: Fit | None) -> JobCheck | None:
     """Return the first-step check of a job whose options are resolved, or None if no check is due.

@@ -14,8 +14,6 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Example, JoinedAnswer
 
-__all__: list[str] = []
-
 AnswerLoss = Callable[[int, Tensor], Mapping[str, Tensor]]
 
 

@@ -22,7 +22,7 @@ from tokenmill.alignment.configs import MIN_STEPS, TuningConfig
 from tokenmill.alignment.method import Method
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.monitor import Monitor
-from tokenmill.alignment.offline import Objective, Offline
+from tokenmill.alignment.offline import Offline
 from tokenmill.alignment.result import TunedWeights, local_parameters
 from tokenmill.alignment.saver import Saver
 from tokenmill.alignment.session import Session
@@ -51,11 +51,11 @@ from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.chat.messages import Chat
-from tokenmill.training.checkpointing.pretrained import CHANGE_KEY
+from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.compute_settings import collecting_together
 
-__all__ = ["Method", "Objective", "Offline", "train", "write_model"]
+__all__ = ["Method"]
 
 
 def train(config: TuningConfig, session: Session, method: Method) -> None:

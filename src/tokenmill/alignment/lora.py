@@ -19,9 +19,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.alignment.configs import LoraConfig
-from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.kernels.jit import apply
-from tokenmill.kernels.packed_products import BLOCK, PackedWeight, pack, unpacked
+from tokenmill.kernels.packed_products import PackedWeight, pack, unpacked
+from tokenmill.kernels.sizes import BLOCK
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.lora_factors import add_product
@@ -34,7 +35,6 @@ from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
 if TYPE_CHECKING:
     from tokenmill.alignment.dropout import AdapterDropout
 
-__all__: list[str] = []
 
 _MAX_READ_VALUES = 2**24
 """The matrices of experts are read and quantized in parts of about this many values."""

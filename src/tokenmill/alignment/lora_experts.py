@@ -28,8 +28,6 @@ from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.experts import Experts, Router
 from tokenmill.models.transformer import Transformer
 
-__all__: list[str] = []
-
 
 class FrozenExperts(FrozenMatrix):
     """One of the three matrices of every routed expert of this rank: [experts, outputs, inputs]."""

@@ -5,9 +5,7 @@ Both a job and its plan use these rules, so this module does not import torch.
 
 from collections.abc import Iterable, Iterator
 
-from tokenmill.models.parameter_shapes import ParameterShard
-
-__all__: list[str] = []
+from tokenmill.models.layers.sizes import ParameterShard
 
 EXPERT_MATRICES = ("router.weight", "gate", "up", "down", "shared.down", "shared.score")
 """The parameters of a mixture-of-experts layer that ``lora.experts`` adds to the linear layers."""

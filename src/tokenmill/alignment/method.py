@@ -4,8 +4,6 @@ from typing import Any, Protocol
 
 from tokenmill.alignment.updater import Updater
 
-__all__: list[str] = []
-
 
 class Method(Protocol):
     """An alignment method, such as SFT, DPO or GRPO, as the training loop sees it.

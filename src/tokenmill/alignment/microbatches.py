@@ -21,14 +21,12 @@ import torch
 from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, CutAnswer, Example
-from tokenmill.alignment.packing import Packing, packing_of
+from tokenmill.alignment.packing import Packing
 from tokenmill.kernels.attention import ScoreOptions, attention
 from tokenmill.kernels.attention_masks import PackedSequences, Spans, packed_sequences
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.training.loader import MTPTargets
 from tokenmill.training.mtp_loss import shift_left, shift_targets
-
-__all__ = ["Packing", "packing_of"]
 
 _MIN_SHARED_START = 16
 """Minimum tokens of a prefix that is shared. A shorter one does not pay for copying the keys."""

@@ -30,19 +30,19 @@ from tokenmill.alignment.microbatches import (
     Microbatch,
     balanced,
     num_tokens,
-    packing_of,
     padded_sizes,
     rows_of,
     split_large,
 )
+from tokenmill.alignment.packing import packing_of
 from tokenmill.alignment.planning.fit import CPU_MICROBATCH_TOKENS, GPU_MICROBATCH_TOKENS
 from tokenmill.alignment.weights import Role, load_chunk
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.gpu.first_step import EngineCheck
-from tokenmill.kernels.attention import Spans
+from tokenmill.kernels.attention_masks import Spans
 from tokenmill.kernels.checking.fast_paths import is_off
-from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.rope import all_tables
@@ -63,8 +63,6 @@ from tokenmill.training.loader import MTPTargets
 from tokenmill.training.mtp_loss import MTPLoss, name_losses
 from tokenmill.training.parallel_config import check
 from tokenmill.training.parallel_model import ParallelModel
-
-__all__ = ["ExampleModel", "Loss", "MeanLikelihood", "Terms"]
 
 Terms = Mapping[str, Tensor]
 """Named scalars that are summed over a batch. ``loss`` is minimised, and the others are metrics."""

@@ -25,8 +25,6 @@ from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.step_clock import TimeLeft
 from tokenmill.training.tracking.tracked_job import track_job
 
-__all__: list[str] = []
-
 BEFORE_KEY = "before"
 """Key in the record of step 1 that holds the evaluation before training.
 

@@ -22,8 +22,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.new_tokens import SHARD_BYTES, grow_model, mark_new_tokens
 
-__all__ = ["TOKENS_NAME"]
-
 TOKENS_NAME = "new_tokens.json"
 
 

@@ -36,8 +36,6 @@ from tokenmill.parallel.devices import takes_gpu_paths
 from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.training.parallel_model import evaluation_mode
 
-__all__: list[str] = []
-
 Objective = Callable[[ExampleModel, Sequence[Example]], tuple[Sequence[Example], Loss]]
 """A function that takes the model and a batch, and returns the examples to run and their loss."""
 _MEASURED_EXAMPLES = 500

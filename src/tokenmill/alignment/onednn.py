@@ -16,8 +16,6 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.parallel.linear import GradientTarget, OwnMatmuls
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 
-__all__: list[str] = []
-
 _MIN_HIDDEN_SIZE = 256
 """For a narrower model, oneDNN's preparation of each new shape costs more than it saves."""
 _CACHE_LIMITS = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "64", "LRU_CACHE_CAPACITY": "64"}

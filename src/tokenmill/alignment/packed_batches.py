@@ -21,8 +21,6 @@ from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import shuffle_epoch
 from tokenmill.tokens.packing import Array, fit_pieces
 
-__all__: list[str] = []
-
 _GROUP_EXAMPLES = 1000
 """Examples that are packed together. TRL packs each ``Dataset.map`` batch, of this default size."""
 

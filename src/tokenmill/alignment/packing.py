@@ -8,8 +8,6 @@ from typing import Literal
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.parallel_config import ParallelConfig
 
-__all__: list[str] = []
-
 Packing = Literal["shared", "packed", "rows"]
 """The layout of answers in a microbatch.
 

@@ -19,8 +19,6 @@ from tokenmill.alignment.examples import cut_batches
 from tokenmill.config.values import plain
 from tokenmill.run_folder.files.checkpoint_index import State
 
-__all__: list[str] = []
-
 ORIGIN_COUNTER = "batch_origin"
 """Key of the ``BatchOrigin`` in a checkpoint's or a start record's counters.
 

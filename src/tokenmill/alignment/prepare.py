@@ -39,7 +39,6 @@ from tokenmill.alignment.preparing.templates import (
     report_date,
 )
 from tokenmill.alignment.preparing.truncation import describe_truncation
-from tokenmill.alignment.rows import RowError
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.errors import InputError
@@ -51,11 +50,9 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.reporting.units import counted, percent
 from tokenmill.tokens.chat.begun import keep_begun_prompts
-from tokenmill.tokens.chat.row_formats import has_column
+from tokenmill.tokens.chat.row_formats import RowError, has_column
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["PrepareConfig", "run"]
 
 _NUM_SHOWN = 3
 _MAX_SHOWN_CHARACTERS = 1800

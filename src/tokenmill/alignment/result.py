@@ -31,8 +31,6 @@ from tokenmill.parallel.sharded_weights import gathered_in_turn
 from tokenmill.training.checkpointing.masters import MASTER_PREFIX, read_exact
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, local_buffers, tensors_to_write
 
-__all__: list[str] = []
-
 
 def local_parameters(model: ExampleModel) -> list[LocalTensor]:
     """Return this rank's shards of the trained parameters, taken from the model and not the optimizer."""

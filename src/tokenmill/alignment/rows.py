@@ -30,8 +30,6 @@ from tokenmill.alignment.tokenized_rows import (
 )
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.row_formats import (
-    COLUMNS,
-    MAX_MESSAGES,
     Content,
     PublishedRow,
     Row,
@@ -41,8 +39,6 @@ from tokenmill.tokens.chat.row_formats import (
 from tokenmill.tokens.chat.turns import learned_sequences, marked_sequence, num_shared, whole_sequence
 from tokenmill.tokens.prompts import prompt_ids, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["COLUMNS", "MAX_MESSAGES", "Content", "Row", "RowEncoder", "RowError", "first_question"]
 
 _MAX_CHARACTERS_PER_TOKEN = 64
 """A text with more characters per allowed token is rejected as too long without being tokenized."""

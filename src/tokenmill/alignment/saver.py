@@ -32,8 +32,6 @@ from tokenmill.training.monitoring.watch import Watch
 from tokenmill.training.optimization.update import with_current_rules
 from tokenmill.training.option_effects import list_execution_options
 
-__all__: list[str] = []
-
 _BASE_COUNTER = "base_fingerprint"
 
 

@@ -55,8 +55,6 @@ from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, 
 from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_memory
 from tokenmill.training.torch_setup import allow_varying_sizes
 
-__all__ = ["Session", "T", "open_session"]
-
 T = TypeVar("T")
 _MIN_THREADED_BYTES = 20_000_000
 """The matmuls of a smaller model are too small to gain from threads."""

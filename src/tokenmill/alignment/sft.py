@@ -18,8 +18,6 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 if TYPE_CHECKING:
     from tokenmill.alignment.model import ExampleModel, Loss
 
-__all__ = ["run"]
-
 
 def objective(_: "ExampleModel", batch: Sequence[Example]) -> tuple[Sequence[Example], "Loss"]:
     """Return the batch and its SFT loss: the mean of -log π over all scored tokens."""
@@ -39,7 +37,8 @@ def run(config: OfflineConfig, task: Task) -> None:
 
     Raises the same errors as ``loop.train``.
     """
-    from tokenmill.alignment.loop import Offline, train  # they import torch, which plans do not need
+    from tokenmill.alignment.loop import train
+    from tokenmill.alignment.offline import Offline
     from tokenmill.alignment.session import open_session
     from tokenmill.alignment.weights import Role
 

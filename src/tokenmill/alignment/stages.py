@@ -13,8 +13,6 @@ from tokenmill.models.tuning import Tuning, TuningStage
 from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 
-__all__: list[str] = []
-
 UNRECORDED = TuningStage(method="an unrecorded fine-tuning")
 """Placeholder for a stage that changed the weights but left no record."""
 _MERGE_DOUBTS = {

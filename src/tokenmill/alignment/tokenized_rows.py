@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 from tokenmill.tokens.chat.row_formats import PublishedRow, Row, RowError
 
-__all__: list[str] = []
-
 IGNORED_LABEL = -100
 _MASKS = ("completion_mask", "assistant_masks")
 TOKEN_COLUMNS = ("input_ids", "labels", "attention_mask", *_MASKS)

@@ -13,8 +13,6 @@ from typing import Any
 from tokenmill.errors import InputError
 from tokenmill.tokens.chat.row_formats import PublishedRow, Row, RowError
 
-__all__: list[str] = []
-
 ONLY_COLUMNS_OPTION = "--set 'jobs.JOB.config.only_columns=[NAME,NAME]'"
 _TEXT_COLUMNS = ("input", "context", "choices", "options")
 _MEDIA_COLUMNS = ("image", "images", "audio", "audios", "video", "videos")

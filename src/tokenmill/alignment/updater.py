@@ -21,8 +21,6 @@ from tokenmill.training.optimization.update import GuardedOptimizer
 from tokenmill.training.optimization.weights import MasterWeights
 from tokenmill.training.schedules.lr import learning_rate
 
-__all__ = ["Updater"]
-
 
 class Updater:
     """Updates a model's weights with the gradient that has accumulated in its buckets.

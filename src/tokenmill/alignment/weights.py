@@ -34,8 +34,6 @@ from tokenmill.training.checkpointing.saving import local_buffers
 from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 from tokenmill.training.mtp_options import MTP_WEIGHT
 
-__all__ = ["Role", "merged_weights"]
-
 SCORE = "model.score.weight"
 """Name of the output layer of a reward model in its checkpoint."""
 MAX_FILE_BYTES = 2_000_000_000

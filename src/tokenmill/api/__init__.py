@@ -40,5 +40,3 @@ These modules are shared by the functions and the commands::
 Each option is a field of one dataclass, whose annotation also holds its flag, its help and its range. A
 command exposes the field as a flag and a function as a keyword argument, so the two cannot differ.
 """
-
-__all__: list[str] = []

@@ -32,8 +32,6 @@ from tokenmill.run_folder.graph import lay_out, refuse_foreign, refuse_unwritabl
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import excused_jobs, folders_of
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class AdmissionOptions:

@@ -21,8 +21,6 @@ from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.listing.cache import cached_listings
 from tokenmill.run_folder.secrets.streams import filtered_streams
 
-__all__: list[str] = []
-
 DRY_RUN = "dry-run"
 """The value of ``--executor`` that asks for a dry run. It is not a real executor."""
 T = TypeVar("T")

@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TASKS_OPTION
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import list_sibling_folders, read_run
 
-__all__: list[str] = []
-
 _MAX_VALUE_CHARACTERS = 200
 _MAX_SHOWN = 3
 _NUM_STEPS = "num_steps"

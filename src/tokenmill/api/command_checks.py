@@ -5,8 +5,6 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.mapping.command_check import CommandCheck, start_check
 
-__all__: list[str] = []
-
 
 def build_check(placement: PlacementOptions, *, is_real_run: bool) -> CommandCheck:
     """Return the check for a command that runs with this placement."""

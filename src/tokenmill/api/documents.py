@@ -21,8 +21,6 @@ from tokenmill.run_folder.jobs.job import Piece, Recipe, Tolerance
 from tokenmill.run_folder.jobs.plan import cut
 from tokenmill.run_folder.ledger import input_files
 
-__all__ = ["read_documents"]
-
 _WHERE = "tokenmill.read_documents"
 _INPUT = "documents"
 

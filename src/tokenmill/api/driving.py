@@ -126,8 +126,6 @@ from tokenmill.run_folder.quota.intermediates import releases, with_release
 from tokenmill.run_folder.secrets.declared import describe_webhooks, recipe_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-__all__: list[str] = []
-
 ReleaseOption = Annotated[
     bool,
     typer.Option(

@@ -52,8 +52,6 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files
 
-__all__: list[str] = []
-
 HardwareOption = Annotated[
     str,
     typer.Option(

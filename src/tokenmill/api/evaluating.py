@@ -21,12 +21,8 @@ from tokenmill.api.arguments import (
     path_text,
 )
 from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOptions
-from tokenmill.api.evaluation_run import (
-    Evaluation,
-    default_run_dir,
-    name_models,
-    score_models,
-)
+from tokenmill.api.evaluation_run import default_run_dir, name_models, score_models
+from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.arguments import (
     name_tasks,
@@ -46,7 +42,6 @@ if TYPE_CHECKING:  # they import torch, which a login host need not load
 
     from tokenmill.api.model import Model
 
-__all__ = ["evaluate"]
 
 _WHERE = "tokenmill.evaluate"
 _Model: TypeAlias = "PathLike | Model | torch.nn.Module"

@@ -28,8 +28,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.output_files import ITEMS, prepare_replacing, refuse_other_data
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _PACKAGES = {"parquet": "pyarrow", "xlsx": "openpyxl"}
 
 

@@ -22,8 +22,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.limits import MAX_REFUSED_SHARE
 from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES
 
-__all__: list[str] = []
-
 
 def _option(name: str, text: str, metavar: str = "N") -> Any:
     return typer.Option(name, metavar=metavar, help=text, show_default=False)

@@ -31,8 +31,6 @@ from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class NamedResults:

@@ -45,8 +45,6 @@ from tokenmill.run_folder.originals import (
 from tokenmill.run_folder.reading import folders_of, refuse_swept
 from tokenmill.run_folder.secrets import known_values
 
-__all__ = ["Evaluation"]
-
 _DEVICES = ("cpu", "cuda")
 _KEY_VARIABLE = "ENDPOINT_API_KEY"
 _MAX_LISTED = 3

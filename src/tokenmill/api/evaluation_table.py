@@ -24,8 +24,6 @@ from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _DEFAULT_WIDTH = 120
 """Line width in characters if there is no terminal."""
 

@@ -37,9 +37,8 @@ from tokenmill.tokens.special import TOKENIZER_NAME
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
     from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.tokens.tokenizer import Tokenizer
-    from tokenmill.training.checkpointing.pretrained import ExportedModel, ModelExportConfig
+    from tokenmill.training.checkpointing.pretrained_config import ExportedModel, ModelExportConfig
 
-__all__: list[str] = []
 
 _EXPORTED_NAME_PATTERN = (
     r".+\.(safetensors|gguf|json|jinja|model)|README\.md|Modelfile|(LICEN[CS]E|NOTICE|USE_POLICY).*"
@@ -212,7 +211,7 @@ def _choose_writer(request: _Request, output: Output) -> _Writer:
     """
     from tokenmill.models.gguf.k_quants import K_QUANTS, find_quantizer
     from tokenmill.training.checkpointing.exportable import check_format
-    from tokenmill.training.checkpointing.pretrained import ModelExportConfig
+    from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
     if request.kind == "adapter":
         return lambda folder, _: _copy_adapter(request, folder)
@@ -283,7 +282,7 @@ def _interrupted_by_sigterm() -> Iterator[None]:
 
 def _store(write: _Writer, url: str, *, is_file: bool) -> tuple["ExportedModel", int]:
     """Export to a folder or a file, and return the result with its size in bytes."""
-    from tokenmill.training.checkpointing.pretrained import GGUF_NAME
+    from tokenmill.training.checkpointing.pretrained_config import GGUF_NAME
 
     parent, _, name = url.rpartition("/") if is_file else (url, "", GGUF_NAME)
     try:
@@ -484,7 +483,7 @@ def _copy_adapter(request: _Request, folder: str) -> "ExportedModel":
     from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter, read_base_name
     from tokenmill.operations.cleanup.objects import keep_exported_base
     from tokenmill.training.checkpointing import exported_prompt, processor
-    from tokenmill.training.checkpointing.pretrained import ExportedModel
+    from tokenmill.training.checkpointing.pretrained_config import ExportedModel
 
     if request.dtype != "auto":
         raise ConfigError(

@@ -15,8 +15,6 @@ from tokenmill.api.options import output_of_function
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _WHERE = "tokenmill.export"
 
 

@@ -33,8 +33,6 @@ from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
-__all__: list[str] = []
-
 
 class ImpliedFlag(TypedFlag):
     """A flag that a command has derived itself. Like a recipe's request, it yields to the flags of a site."""

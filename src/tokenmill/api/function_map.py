@@ -31,8 +31,6 @@ from tokenmill.api.options import output_of_function
 from tokenmill.api.running import DriverKeywords, build_placement
 from tokenmill.errors import ConfigError, ItemError, JobError, MapError
 
-__all__: list[str] = []
-
 _WHERE = "tokenmill.map"
 _MAX_NAMED = 5
 

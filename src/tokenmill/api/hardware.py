@@ -42,8 +42,6 @@ from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 THIS_MACHINE = "this"
 """The value of ``--hardware`` that asks to measure this machine."""
 

@@ -40,8 +40,6 @@ from tokenmill.mapping.used_packages import find_used_packages
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.storage.fingerprints import list_folder
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ChangeOptions:

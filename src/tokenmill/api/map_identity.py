@@ -25,8 +25,6 @@ from tokenmill.mapping.versions import SHORT_DIGITS, FunctionParts, read_parts
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import list_job_folders, read_run
 
-__all__: list[str] = []
-
 _DEFAULT_PREFIX = "runs/map-"
 _MAX_SEARCHED_RUNS = 20
 

@@ -33,8 +33,6 @@ from tokenmill.mapping.reuse import UNWANTED, MapJob, list_keys
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.reading import MAP
 
-__all__: list[str] = []
-
 _USUAL_SHARDS = 256  # enough to fill a large node, at an overhead of about two CPU seconds
 _MIN_SHARDS = 128
 _SHARDS_PER_TASK = 4  # so that tasks with quick items take work from the others

@@ -80,8 +80,6 @@ from tokenmill.run_folder.reading import MAP
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 JOB = MAP
 
 

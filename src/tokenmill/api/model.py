@@ -25,8 +25,10 @@ from tokenmill.base.system import is_main_thread
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.sampling_defaults import read_sampling_defaults
 from tokenmill.inference.api.scores import check_scores, score_between_steps
-from tokenmill.inference.generation.batching import MAX_ROWS, Batcher, SequenceState
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.detokenise import TextStream
+from tokenmill.inference.generation.pages import MAX_ROWS
+from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.pinned_models import PinnedModel, pin_model
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
@@ -35,8 +37,6 @@ from tokenmill.inference.trained_prompt import PromptChoice
 from tokenmill.tokens.chat.messages import Chat, ChatError, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import Conversation
-
-__all__ = ["Model", "load_model"]
 
 _CHANGES_SCORES = ("tokenizer", "dtype", "weights")
 """Loading options that change scores, and that an evaluation of the stored model would not apply."""

@@ -29,13 +29,13 @@ from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.prompts import Conversation, prompt_ids
 
 if TYPE_CHECKING:  # --help works without the extras, so functions import what needs one
-    from tokenmill.inference.generation.batching import Batcher, Draft, TextRequest
+    from tokenmill.inference.generation.batching import Batcher, Draft
+    from tokenmill.inference.generation.sequences import TextRequest
     from tokenmill.inference.loading import LoadedModel
     from tokenmill.inference.resolving import ResolvedModel
     from tokenmill.inference.speculative.throttle import Clock
     from tokenmill.parallel.collectives import World
 
-__all__: list[str] = []
 
 SMALL_MODEL = 20_000_000
 """A model with fewer parameters runs on one CPU thread, since more would mostly wait for each other."""
@@ -212,7 +212,7 @@ class ModelLoadOptions:
         import torch
 
         from tokenmill.inference.engine import DTYPES
-        from tokenmill.inference.generation.batching import MAX_ROWS
+        from tokenmill.inference.generation.pages import MAX_ROWS
         from tokenmill.inference.ranks.model_ranks import open_ranks
         from tokenmill.parallel.devices import describe
 
@@ -399,7 +399,7 @@ class TextOptions:
 
     def request(self, model: "LoadedModel", name: str, prompt: str | Conversation | Chat) -> "TextRequest":
         """Build the generation request for a prompt."""
-        from tokenmill.inference.generation.batching import TextRequest
+        from tokenmill.inference.generation.sequences import TextRequest
 
         penalties = Penalties(repetition=self.repetition_penalty or 1.0)
         return TextRequest(

@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.secrets import known_values
 
-__all__: list[str] = []
-
 
 def _describe_doubt(model: str, change: str, *, is_reachable: bool) -> str:
     """Return the reason why stored answers may not be those of the present model."""

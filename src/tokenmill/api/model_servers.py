@@ -18,8 +18,6 @@ from tokenmill.executors.references.edits import EditOptions
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 
 def follow_served_models(
     recipe: Recipe, run_dir: str, report: Callable[[str], None], options: EditOptions

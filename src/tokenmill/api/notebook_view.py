@@ -19,8 +19,6 @@ from tokenmill.operations.results import SCORE_TITLES
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting import markup
 
-__all__: list[str] = []
-
 _MAX_TABLES = 8
 _MAX_ROWS = 30
 _TEXT_WIDTH = 110

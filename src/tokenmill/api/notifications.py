@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from tokenmill.operations.alerts.outbox import Outbox
     from tokenmill.operations.notify import Channel
 
-__all__ = ["NotifyOptions"]
 
 _URL_SCHEMES = ("http:", "https:")
 _FLUSH_SECONDS = 45.0

@@ -14,8 +14,6 @@ from tokenmill.run_folder.reporting.units import escape_controls
 from tokenmill.run_folder.secrets.streams import data_stream, filtered_streams, unfiltered
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 DetachOption = Annotated[
     bool,
     typer.Option("--detach", help="Submit the run to SLURM and return. The run continues after you log out."),

@@ -44,8 +44,6 @@ from tokenmill.run_folder.quota.intermediates import releases
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.paths import is_description
 
-__all__: list[str] = []
-
 _MIN_PARALLEL_BYTES = 200_000_000
 """Size of the stored documents from which worker processes are used.
 

@@ -49,8 +49,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
 
-__all__ = ["PlacementOptions"]
-
 _SLURM = "slurm"
 _EXECUTORS = {
     "local": "tokenmill.backends.local:LocalExecutor",

@@ -61,8 +61,6 @@ from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["RunPlan", "show_plan"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:

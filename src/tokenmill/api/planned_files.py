@@ -31,8 +31,6 @@ from tokenmill.run_folder.listing.locations import files_of_paths, is_local_inpu
 from tokenmill.run_folder.listing.options import list_named_urls
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _Files = Sequence[tuple[InputFile, FileType]]
 _REFUSED = "cannot be read"
 _IF_DATA = "read if it is a data set"

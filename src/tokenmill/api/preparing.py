@@ -18,8 +18,6 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs, folders_of
 
-__all__: list[str] = []
-
 
 def prepare_run(recipe: Recipe, run_dir: str, executor: Executor, *, is_recorded: bool) -> Recipe:
     """Check trackers and input rows, download models, and compile kernels.

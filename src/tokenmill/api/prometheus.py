@@ -10,8 +10,6 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.operations import prometheus
 from tokenmill.operations.watch import JobView
 
-__all__ = ["PrometheusOption"]
-
 PrometheusOption = Annotated[
     str, typer.Option("--prometheus", metavar="FILE", help="Write metrics for Prometheus to FILE.")
 ]

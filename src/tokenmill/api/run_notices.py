@@ -24,8 +24,6 @@ from tokenmill.operations.planning.budget import print_budget
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 def announce_dependency(dependency: str | None, executor: Executor, *, detach: bool) -> None:
     """Say that the run waits for ``--dependency``, if it was given.

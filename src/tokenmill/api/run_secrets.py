@@ -12,8 +12,6 @@ from tokenmill.run_folder import secrets
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.secrets.declared import describe_webhooks
 
-__all__: list[str] = []
-
 
 def with_secrets(recipe: Recipe, executor: Executor, *, is_dry_run: bool = False) -> Recipe:
     """Return the recipe with the site's secret files and webhooks added, after checking the local files.

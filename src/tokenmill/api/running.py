@@ -37,8 +37,6 @@ from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, list_kept
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__ = ["plan", "run"]
-
 
 class DriverKeywords(PlacementKeywords, total=False):
     """The keyword arguments of every function that starts a run."""

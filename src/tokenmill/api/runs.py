@@ -33,8 +33,6 @@ from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
 
-__all__ = ["Plot", "Run", "open_run"]
-
 _MAX_MEMBERS = 4
 """Maximum number of members of a swept job in a plot. With two losses each, they use all eight colours."""
 

@@ -30,8 +30,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import find_original, read_first_paths, read_run
 from tokenmill.storage.names import COMMAND_JSON
 
-__all__ = ["SavedCommand", "describe_command", "load_changed", "read_command", "save_command"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SavedCommand:

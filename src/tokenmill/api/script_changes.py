@@ -22,8 +22,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
 
-__all__: list[str] = []
-
 JOB = "script"
 """The name of the only job of a submitted command."""
 _SWEEP_FIX = "for a separate run, put the variable into the command, as in -- env SEED=2 COMMAND"

@@ -14,8 +14,6 @@ from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _FILE = "variables.json"
 _LAUNCH_VARIABLE = re.compile(r"(LOCAL_|NODE_|GROUP_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)")
 

@@ -31,8 +31,6 @@ from tokenmill.smoke.commands.script import ScriptTest
 from tokenmill.smoke.report import SmokeReport, begin_report
 from tokenmill.smoke.scratch import scratch_folder
 
-__all__: list[str] = []
-
 _NUM_SHOWN_LINES = 3
 _MAX_SHOWN_CHARACTERS = 2000
 _WITHHELD_ADVICE = (

@@ -21,8 +21,6 @@ from tokenmill.mapping.reuse import MapJob, list_jobs
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.run_folder.reading import driver_of, list_job_folders
 
-__all__: list[str] = []
-
 _OTHER_RUN_DIR = "If you use --run-dir, or the command stays the same, also pass a new --run-dir"
 
 

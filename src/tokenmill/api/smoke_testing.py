@@ -17,8 +17,6 @@ from tokenmill.smoke.recipe.running import run_smoke_test
 from tokenmill.smoke.report import SmokeReport, begin_report
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 
 def smoke_test_recipe(recipe: Recipe, run_dir: str, plan: RunPlan, output: Output) -> None:
     """Run the smoke test of a recipe whose dry run gave ``plan``, and print the report.

@@ -10,8 +10,6 @@ from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOpti
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import job_name
 
-__all__: list[str] = []
-
 _OPTIONS_OF_MODELS = (
     "samples",
     "temperature",

@@ -44,8 +44,6 @@ from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.ports import entry_name
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _MEMORY_BYTES_PER_GPU = 16 << 30  # the usual default for a job is less than torch and CUDA need
 _EXECUTORS_WITHOUT_RANKS = ("local", "processes", "torchrun")
 """Executors whose tasks get no SLURM or MPI variables from which a script could read its rank."""

@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.reading import read_run
 from tokenmill.training.tracking.target import check_destination, check_package, own_trackers
 
-__all__: list[str] = []
-
 _TRACKED_STAGES = ("training", "alignment", "evaluation")
 """The stages whose built-in jobs write to trackers.
 

@@ -10,8 +10,6 @@ from tokenmill import storage
 from tokenmill.run_folder.listing.split_names import find_untrained
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 def describe_trained_tasks(run: str, tasks: Sequence[str], sheet: str) -> list[str]:
     """Return a warning for each task that is a local file from which ``run`` made its training examples.

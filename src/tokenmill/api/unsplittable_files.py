@@ -17,8 +17,6 @@ from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.listing.locations import files_of_paths
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 MIN_LARGE_BYTES = 32_000_000
 """One task reads a smaller file within seconds, so splitting it would gain little."""
 _MIN_SHARE = 0.01

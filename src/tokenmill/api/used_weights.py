@@ -18,8 +18,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import list_job_folders
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
-__all__: list[str] = []
-
 _MODEL_SUFFIXES = (".safetensors", ".bin", ".gguf", ".model", "index.json")
 
 

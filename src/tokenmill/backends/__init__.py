@@ -17,5 +17,3 @@ this machine time to save a checkpoint.
 >>> LocalExecutor().name
 'local'
 """
-
-__all__: list[str] = []

@@ -26,8 +26,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 
-__all__ = ["check_kind", "hand_over", "leave_gate", "with_standby"]
-
 KINDS = ("process", "job", "gate")
 
 

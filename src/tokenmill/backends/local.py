@@ -17,8 +17,6 @@ from tokenmill.executors.task_process import install_secrets
 from tokenmill.executors.worker import work
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["LocalExecutor"]
-
 
 class LocalExecutor(BlockingExecutor):
     """Runs one task in this process. Only a gang of several ranks gets separate processes."""

@@ -48,8 +48,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["ProcessesExecutor", "end_processes", "has_failed", "process_main", "start_tasks"]
-
 TaskProcess = BaseProcess | ForkedProcess
 TaskWork = Callable[[JobFolder, TaskPosition, Stop], int]
 """A function that does the work of a task, and returns the exit code of its process."""

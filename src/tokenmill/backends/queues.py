@@ -26,8 +26,6 @@ from tokenmill.run_folder.reading import (
     read_run,
 )
 
-__all__ = ["queue_of", "recipe_status"]
-
 
 def accounting_access(timeout_seconds: float | None = None) -> SlurmAccounting:
     """Return the interface to SLURM's accounting, for the submissions that run folders record."""

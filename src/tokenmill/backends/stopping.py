@@ -27,8 +27,6 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.stop import Stop
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 SAVE_SECONDS = 600.0
 """Time that a training job gets to finish its step and save. A slower job is treated as hung."""
 REPEAT_SECONDS = 0.5

@@ -37,8 +37,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["TorchrunExecutor", "serve_if_rank"]
-
 _POLL_SECONDS = 0.1
 _HELLO_SECONDS = 1.0
 _NOTICE_SECONDS = 3.0

@@ -9,5 +9,3 @@
 - ``deferred``: regular expressions and dataclass methods that are compiled on first use.
 - ``quantities``: parses durations and sizes in the formats of ``sbatch``.
 """
-
-__all__: list[str] = []

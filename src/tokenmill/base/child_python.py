@@ -11,8 +11,6 @@ start, which expect to import the modules in their own folder.
 import sys
 from collections.abc import Sequence
 
-__all__: list[str] = []
-
 SAFE_PATH_FLAG = "-P"
 
 

@@ -21,8 +21,6 @@ from typing import Any
 
 from tokenmill.base.imports import list_imports, parse_nodes
 
-__all__ = ["MAIN", "class_digests", "main_digest", "module_digests"]
-
 MAIN = "__main__"
 _CONSTANTS = (str, bytes, int, float, complex, slice, type(None))  # Python 3.14 folds slices too
 

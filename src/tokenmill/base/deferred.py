@@ -11,8 +11,6 @@ import sys
 from collections.abc import Callable
 from typing import Any, AnyStr, cast
 
-__all__: list[str] = []
-
 _TRACED_PACKAGES = ("alignment", "encoders", "inference", "kernels", "models", "parallel", "training")
 """Packages whose dataclasses are not deferred, because torch.compile expects plain functions."""
 

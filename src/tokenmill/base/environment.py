@@ -12,8 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from tokenmill.base.system import LOOPBACK_INTERFACE, read_physical_bytes
 
-__all__ = ["NETWORK_INTERFACE", "set_defaults", "use_utf8", "user_variable", "variable"]
-
 NETWORK_INTERFACE = "TOKENMILL_NETWORK_INTERFACE"
 """Variable that names the interface over which the ranks of a gang connect."""
 LOOPBACK_SOCKETS = {"GLOO_SOCKET_IFNAME": LOOPBACK_INTERFACE, "NCCL_SOCKET_IFNAME": f"={LOOPBACK_INTERFACE}"}

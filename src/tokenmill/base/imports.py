@@ -3,8 +3,6 @@
 import ast
 import warnings
 
-__all__: list[str] = []
-
 
 def parse_nodes(source: bytes) -> list[ast.AST]:
     """Return all nodes of a source, or none if it is not valid Python."""

@@ -11,8 +11,6 @@ import shlex
 import sys
 from importlib.machinery import PathFinder
 
-__all__: list[str] = []
-
 
 def install_hint(*arguments: str) -> str:
     """Return the shell command that runs ``pip install`` with these arguments for this Python.

@@ -19,8 +19,6 @@ from typing import Any
 from tokenmill.base.installer import install_hint
 from tokenmill.errors import VersionError
 
-__all__: list[str] = []
-
 TESTED_VERSIONS = {
     "datatrove": "0.10.1",
     "lm_eval": "0.4.13",

@@ -13,8 +13,6 @@ from typing import Literal
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 # The digits are bounded, so that no text overflows a float.
 _DIGITS = "[0-9]{1,20}"
 _NUMBER = rf"{_DIGITS}(?:\.{_DIGITS})?"

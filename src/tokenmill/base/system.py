@@ -18,8 +18,6 @@ import threading
 import time
 from typing import NamedTuple
 
-__all__: list[str] = []
-
 IS_MACOS = os.uname().sysname == "Darwin"
 IS_WSL = "microsoft" in os.uname().release.lower()
 CAN_FORK = not IS_MACOS

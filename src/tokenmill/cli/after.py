@@ -19,8 +19,6 @@ from tokenmill.executors.waiting.dependency import JOB_ID
 from tokenmill.executors.waiting.followers import locate_follower_file, read_followers
 from tokenmill.run_folder.files.paths import is_run
 
-__all__: list[str] = []
-
 
 def postpone_command(
     awaited: Sequence[str], typed: Sequence[str], placement: PlacementOptions, run_dir: str, output: Output

@@ -21,8 +21,6 @@ from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.reporting.units import moment
 
-__all__ = ["alerts"]
-
 
 @command
 def alerts(

@@ -30,8 +30,6 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import find_shard, folders_of
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 2.0
 _LINE_BYTES = 500
 """Number of bytes to read per line requested with ``--tail``. Few log lines are longer."""

@@ -18,8 +18,6 @@ from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 
 @command
 def cancel(

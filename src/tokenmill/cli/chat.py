@@ -32,8 +32,6 @@ from tokenmill.tokens.chat.messages import Chat
 if TYPE_CHECKING:  # imports that need an extra are inside the functions, so that --help works without it
     from tokenmill.cli.conversation.session import ChatSession
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ChatOptions(TextOptions):

@@ -30,8 +30,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting import units
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["checkpoint"]
-
 _POLL_SECONDS = 0.5
 
 

@@ -23,7 +23,7 @@ from typer.core import TyperCommand
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.api.options import ControllerOption, DetachOption, Output, SetOption, print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.stream_encoding import escape_symbols
 from tokenmill.base.environment import variables
 from tokenmill.base.jit.compiling import on_unannounced_compile
@@ -38,16 +38,7 @@ from tokenmill.run_folder.secrets import Redactor, secret_values
 from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, hide_in_streams
 
-__all__ = [
-    "ControllerOption",
-    "DetachOption",
-    "Output",
-    "RunArgument",
-    "SetOption",
-    "app",
-    "choose_run_dir",
-    "show_errors",
-]
+__all__ = ["Output"]
 
 _MORE_COMMANDS_WITH_TRUST = ("alerts", "attach", "doctor", "logs", "serve", "status", "sync")
 """Commands that get ``--trust-run`` although they have no executor options.

@@ -20,8 +20,6 @@ from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MODEL_COMMANDS = ("generate", "chat", "serve")
 
 

@@ -11,8 +11,6 @@ from tokenmill.cli.command import Output, command
 from tokenmill.cli.editing.shells import SCRIPTS, format_candidates, split_line
 from tokenmill.config.values import unknown
 
-__all__: list[str] = []
-
 
 @command
 def completion(

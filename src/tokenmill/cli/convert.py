@@ -16,8 +16,6 @@ from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.writing import convert_config, format_recipe, format_report, summarize
 
-__all__: list[str] = []
-
 
 @command
 def convert(

@@ -25,8 +25,6 @@ from tokenmill.datatrove.executors import DatatroveScript, exchange_executors, n
 from tokenmill.datatrove.script_run import ScriptOptions
 from tokenmill.errors import ConfigError, InputError, JobError, TokenmillError
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class DatatroveOptions:

@@ -30,7 +30,8 @@ from tokenmill.api.evaluation_results import (
     read_records,
     results_of,
 )
-from tokenmill.cli.command import Output, SetOption, app, command
+from tokenmill.api.options import SetOption
+from tokenmill.cli.command import Output, app, command
 from tokenmill.cli.evaluate_models import evaluate_models
 from tokenmill.cli.parsing.path_values import find_run
 from tokenmill.config.values import Place, T, nearest
@@ -57,8 +58,6 @@ from tokenmill.operations.tables import print_table, print_wrapped
 from tokenmill.run_folder.reporting.markup import tag
 from tokenmill.run_folder.reporting.page import card, figure_grid, full_page
 from tokenmill.run_folder.reporting.telemetry import Report
-
-__all__: list[str] = []
 
 _MODELS = "evaluate-models"
 

@@ -12,12 +12,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOptions
-from tokenmill.api.evaluation_run import (
-    Evaluation,
-    default_run_dir,
-    name_models,
-    score_models,
-)
+from tokenmill.api.evaluation_run import default_run_dir, name_models, score_models
+from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions
@@ -28,8 +24,6 @@ from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks import MAX_SHARDS
-
-__all__ = ["evaluate_models"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,8 +15,6 @@ from tokenmill.operations.explain import explain as explain_target
 from tokenmill.operations.explain import explain_run
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 
 @command
 def explain(

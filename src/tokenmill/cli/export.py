@@ -13,8 +13,6 @@ from tokenmill.api.options import AllowModulesOption
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.generate import ModelArgument
 
-__all__ = ["export"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class _Permissions:

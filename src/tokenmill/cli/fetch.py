@@ -23,8 +23,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.reading import read_run
 
-__all__ = ["fetch"]
-
 _SHARD_BYTES = 1_000_000_000
 """Target size of a download shard. An interruption loses only the shards in progress."""
 _NUM_TASKS = 8

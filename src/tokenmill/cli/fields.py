@@ -41,8 +41,6 @@ from tokenmill.recipes.flags.key_walking import walk_keys
 from tokenmill.run_folder.jobs.ports import ports_of
 from tokenmill.training.optimization.class_options import SCHEDULED, is_optimizer, options_of
 
-__all__: list[str] = []
-
 _KIND = "kind"
 
 
@@ -150,7 +148,8 @@ def _show_class(name: str, kinds: list[str], output: Output) -> None:
 
 def _load_blocks() -> dict[str, tuple[type[Any], Any]]:
     """Return the config class and the class of each block, by its kind."""
-    from tokenmill.data.pipeline import BLOCKS, BlockConfig  # deferred: it needs the extra ``data``
+    from tokenmill.data.builtin_blocks import BlockConfig
+    from tokenmill.data.pipeline import BLOCKS
 
     return {_kind(cls): (cls, BLOCKS[cls]) for cls in typing.get_args(BlockConfig)}
 

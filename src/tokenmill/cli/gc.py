@@ -51,8 +51,6 @@ from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.removals import refuse_unfinished
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MAX_SHOWN = 5
 _CHECKPOINT_INDEX = re.compile(r"/progress/step-(\d+)/index\.json$")
 

@@ -29,9 +29,9 @@ from tokenmill.tokens.prompts import Conversation
 
 if TYPE_CHECKING:  # imports that need an extra are inside the functions, so that --help works without it
     from tokenmill.api.model import Model
-    from tokenmill.inference.generation.batching import Batcher, SequenceState
+    from tokenmill.inference.generation.batching import Batcher
+    from tokenmill.inference.generation.sequences import SequenceState
 
-__all__ = ["ModelArgument"]
 
 ModelArgument = Annotated[
     str,

@@ -22,8 +22,6 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class InspectOptions:

@@ -32,8 +32,6 @@ from tokenmill.run_folder.reading import (
     skip_if_damaged,
 )
 
-__all__: list[str] = []
-
 _NUM_LAST_LINES = 40
 """Number of lines that ``--follow`` prints from the newest log if nothing is running."""
 

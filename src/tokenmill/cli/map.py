@@ -25,6 +25,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import (
     ControllerOption,
     DetachOption,
+    SetOption,
     output_of_function,
     print_warning,
     stdout_to_stderr,
@@ -32,7 +33,7 @@ from tokenmill.api.options import (
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.base.environment import variables
 from tokenmill.base.system import count_cores
-from tokenmill.cli.command import Output, SetOption, TokenmillCommand, command, refuse_usage
+from tokenmill.cli.command import Output, TokenmillCommand, command, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, suggest
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.cli.smoke_options import CommandSmokeOptions
@@ -44,8 +45,6 @@ from tokenmill.mapping.placeholders import parse_command
 from tokenmill.mapping.versions import SHORT_DIGITS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.secrets import secret_values
-
-__all__: list[str] = []
 
 _MAX_SHOWN_FAILURES = 20
 _OPTIONS_OF_PARALLEL = {

@@ -33,8 +33,6 @@ from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reading import folders_of, read_run
 
-__all__ = ["nodes"]
-
 
 @command
 def nodes(

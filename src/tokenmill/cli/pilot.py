@@ -33,8 +33,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["pilot_url", "run_pilot", "show_prediction"]
-
 
 def pilot_url(run_dir: str) -> str:
     """Return the folder of a run's pilot: the run's folder with the suffix ``-pilot``."""

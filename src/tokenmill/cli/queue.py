@@ -13,8 +13,6 @@ from tokenmill.executors.launch import Executor, Launch, launches_of
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.reading import driver_of, folders_of
 
-__all__: list[str] = []
-
 _MIN_SECONDS = 1.0
 """Minimum time between two polls. A site's ``poll_seconds`` may raise it."""
 

@@ -38,8 +38,6 @@ from tokenmill.run_folder.output_request import OutputRequest
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-__all__: list[str] = []
-
 _OPTION = lazy_pattern(r"--([^\s=]+)(?:=(.*))?|-([A-Za-z])=?(\S+)?", re.DOTALL)
 """Matches ``--name``, ``--name=value``, ``-x`` and ``-xVALUE``."""
 _ASSIGNMENT = lazy_pattern(r"([A-Za-z][\w.-]*)=(.*)", re.DOTALL)

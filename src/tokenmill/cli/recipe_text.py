@@ -37,8 +37,6 @@ from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 STAGES = ("End to end", "Data", "Training", "Evaluation", "Alignment", "Inference", "Cluster")
 """The stages that a recipe's first line may name, in the order in which recipes are listed."""
 _MIN_COLUMN_WIDTH = 16

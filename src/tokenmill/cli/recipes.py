@@ -27,8 +27,6 @@ from tokenmill.operations.tables import print_heading
 from tokenmill.recipes import list_recipes
 from tokenmill.recipes.draft import is_shipped
 
-__all__ = ["STAGES", "recipes"]
-
 _MAIN_RECIPES = [
     "quickstart",
     "own-model",

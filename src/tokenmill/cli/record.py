@@ -22,8 +22,6 @@ from tokenmill.run_folder.record.fields import STORED_PREFIX, RunRecord, RunSoft
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.secrets.declared import build_redactor
 
-__all__: list[str] = []
-
 _UNKNOWN = "unknown"
 
 

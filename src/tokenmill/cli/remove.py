@@ -26,8 +26,6 @@ from tokenmill.run_folder.removals import FOLDER, is_unfinished, refuse_unfinish
 if TYPE_CHECKING:
     from tokenmill.data.removal.request import Request
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class RemoveOptions(RemovalEntries):

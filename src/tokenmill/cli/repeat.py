@@ -36,8 +36,6 @@ from tokenmill.run_folder.removals import read_records
 from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class RepeatOptions(RunMode):

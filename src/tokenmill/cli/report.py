@@ -14,8 +14,6 @@ from tokenmill.operations import report as reports
 from tokenmill.operations.results import print_results
 from tokenmill.operations.tables import print_table
 
-__all__: list[str] = []
-
 _FIRST_COLUMNS = ("job", "step")
 _MAIN_COLUMNS = (*_FIRST_COLUMNS, "learning_rate", "reward", "accuracy")
 

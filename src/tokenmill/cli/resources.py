@@ -16,8 +16,6 @@ from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.conflicts import refuse_overruled_option
 
-__all__: list[str] = []
-
 _FLAG_BY_FIELD = {"tasks": "--gpus", "segments": "--time", "time_seconds": "--time", "memory_bytes": "--mem"}
 """The command-line flag that sets each field of ``Resources``."""
 

@@ -11,8 +11,6 @@ from tokenmill import storage
 from tokenmill.data.formats.formulas import escape_formula
 from tokenmill.errors import ConfigError, InputError
 
-__all__: list[str] = []
-
 _Rows = Sequence[Mapping[str, Any]]
 _EXTENSIONS = ("json", "jsonl", "csv")
 _MAX_START_BYTES = 4096

@@ -25,18 +25,19 @@ from tokenmill.api.driving import (
 from tokenmill.api.flags import print_flag_values, print_note, wants_filling
 from tokenmill.api.hardware import list_budget_overrides
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
-from tokenmill.api.options import DetailsOption, SmokeTestOption, print_warning
+from tokenmill.api.options import (
+    ControllerOption,
+    DetachOption,
+    DetailsOption,
+    SetOption,
+    SmokeTestOption,
+    print_warning,
+)
 from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen_code
 from tokenmill.api.resuming.request import Resumption
 from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
 from tokenmill.api.script_variables import check_resumed_variables
-from tokenmill.cli.command import (
-    ControllerOption,
-    DetachOption,
-    Output,
-    RunArgument,
-    SetOption,
-)
+from tokenmill.cli.command import Output, RunArgument
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank, write_documents
 from tokenmill.config.yaml_values import Override, parse_overrides
@@ -58,8 +59,6 @@ from tokenmill.run_folder.output_request import OutputRequest, read_output_reque
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.names import PICKLES
-
-__all__: list[str] = []
 
 _LENGTH_OPTIONS = ("steps", "epochs", "train-tokens", "minutes", "hours")
 """The standard options that set the total length of a training run."""

@@ -12,23 +12,16 @@ from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import has_filled_ranks, print_flag_values, print_note
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import SetOption
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
 from tokenmill.backends.torchrun import serve_if_rank
-from tokenmill.cli.command import (
-    Output,
-    RecipeArgument,
-    RunOption,
-    SetOption,
-    SweepOption,
-)
+from tokenmill.cli.command import Output, RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
-
-__all__: list[str] = []
 
 
 @dataclass(frozen=True, kw_only=True)

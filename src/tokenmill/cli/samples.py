@@ -20,8 +20,6 @@ from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.samples.lookup import SampleLookup, SampleQuery
 from tokenmill.training.samples.skipping import parse_ranges
 
-__all__: list[str] = []
-
 _SHOWN_CHARACTERS = 300
 
 

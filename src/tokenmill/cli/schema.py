@@ -7,8 +7,6 @@ import typer
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.editing.schemas import find_schema, format_schema_line
 
-__all__: list[str] = []
-
 
 @command
 def schema(

@@ -40,7 +40,6 @@ if TYPE_CHECKING:  # --help works without the extras, so functions import what n
 
     from tokenmill.serving.service import Service
 
-__all__: list[str] = []
 
 _HOST = "127.0.0.1"
 _PORT = 8000

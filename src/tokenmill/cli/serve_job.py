@@ -15,11 +15,12 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.admission import AdmissionOptions, admit_run
+from tokenmill.api.options import SetOption
 from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.backends.queues import recipe_status
-from tokenmill.cli.command import Output, SetOption
+from tokenmill.cli.command import Output
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe
@@ -28,8 +29,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.secrets import exposure_warning
 from tokenmill.serving.job import ADDRESS_NAME, is_healthy
-
-__all__: list[str] = []
 
 _POLL_SECONDS = 2.0
 _RANK_BYTES = 8_000_000_000

@@ -14,11 +14,9 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.cli.command import Output
 from tokenmill.config import yaml_values
-from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.demands import JobSize
 from tokenmill.operations.simulation.scenario import Scenario
 from tokenmill.recipes.loading import load_for_estimate
-
-__all__: list[str] = []
 
 
 @dataclass(frozen=True, kw_only=True)

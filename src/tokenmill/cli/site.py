@@ -15,8 +15,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import site_file_values
 from tokenmill.operations.site_probe import site_text
 
-__all__: list[str] = []
-
 
 @command
 def site(

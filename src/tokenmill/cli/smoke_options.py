@@ -5,8 +5,6 @@ from dataclasses import dataclass
 from tokenmill.api.options import SmokeSecondsOption, SmokeTestOption, print_warning
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class CommandSmokeOptions:

@@ -43,8 +43,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import driver_of, folders_of
 from tokenmill.storage.names import RUN_JSON
 
-__all__: list[str] = []
-
 _WATCH_SECONDS = 2.0
 _RUN_LIST_POLL_SECONDS = 10.0
 """Pause between two polls of a list of runs. Each poll searches the folders and may query SLURM."""

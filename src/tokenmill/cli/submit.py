@@ -17,11 +17,11 @@ import typer
 from tokenmill import storage
 from tokenmill.api.driving import KeepOption, NewInputsOption, RecipeRun, RunMode
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import ControllerOption, DetachOption, output_of_function, print_warning
+from tokenmill.api.options import ControllerOption, DetachOption, SetOption, output_of_function, print_warning
 from tokenmill.api.placement import PlacementOptions, uses_sbatch
 from tokenmill.api.script_changes import JOB, RerunOptions
 from tokenmill.api.submitting import load_script, name_run, start_script
-from tokenmill.cli.command import Output, SetOption, command, print_json_error, refuse_usage
+from tokenmill.cli.command import Output, command, print_json_error, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.recipe_flags import RecipeCommand, current_line
 from tokenmill.cli.run import serve_torchrun_rank
@@ -39,8 +39,6 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.smoke.commands.leftovers import forget_leftovers, refuse_leftovers
-
-__all__: list[str] = []
 
 _POLL_SECONDS = 0.3
 _SWEEP_HINT = (

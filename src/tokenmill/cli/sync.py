@@ -23,8 +23,6 @@ from tokenmill.training.tracking.clients import Ending
 from tokenmill.training.tracking.target import check_destination, check_package, find_target, own_trackers
 from tokenmill.training.tracking.tracked_job import send_steps
 
-__all__: list[str] = []
-
 _Records = list[dict[str, Any]]
 _ENDINGS: dict[str, Ending] = {"complete": "complete", "failed": "failed", "running": "running"}
 """The state that a tracker is given for each job state. Any other job state is sent as "stopped"."""

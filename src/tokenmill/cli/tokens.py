@@ -17,9 +17,8 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.provenance import OriginFinder
 from tokenmill.tokens.shards import TokenShard, list_origin_tables
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
-
-__all__: list[str] = []
+from tokenmill.tokens.special import END_TOKEN
+from tokenmill.tokens.tokenizer import Tokenizer
 
 _SHOWN_CHARACTERS = 2000
 _TRAINING_EXAMPLES = re.compile(r"examples/(.*/)?train-[^/]*\.jsonl")

@@ -10,8 +10,6 @@ from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.command import Output, RunArgument, command
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingSummaryOptions:

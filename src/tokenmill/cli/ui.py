@@ -17,8 +17,6 @@ from tokenmill.config.values import missing_package
 from tokenmill.errors import InputError
 from tokenmill.storage.sharing import user_name
 
-__all__: list[str] = []
-
 
 @command
 def ui(

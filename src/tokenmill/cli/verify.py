@@ -11,8 +11,6 @@ from tokenmill.cli.command import Output, RunArgument, command
 from tokenmill.operations.verify import Damage
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _DEFAULT_PASS_OPTIONS = PassOptions()
 
 

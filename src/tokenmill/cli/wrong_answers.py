@@ -12,8 +12,6 @@ from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.operations.tables import print_table, print_wrapped, terminal_width
 from tokenmill.run_folder.reporting.units import counted, printable
 
-__all__: list[str] = []
-
 _MAX_TEXT_CHARS = 400
 """Longer texts are cut in the middle, since a prompt's question or a reply's answer is at the end."""
 _MAX_SAMPLES = 3

@@ -5,5 +5,3 @@ but no features. Each module names its successor, as does the table in docs/refe
 
 The exception is ``unrecorded``, which supplies facts that cannot be read from a run's record.
 """
-
-__all__: list[str] = []

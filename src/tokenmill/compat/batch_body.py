@@ -12,10 +12,8 @@ from tokenmill.inference.api.bodies import CompletionRequest, OpenAIMessage
 from tokenmill.inference.batch.body import completions_of, finished_choice
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest
-from tokenmill.inference.generation.batching import SequenceState, TextRequest
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["CompletionBody", "response", "text_request"]
 
 
 @dataclass(frozen=True, kw_only=True)

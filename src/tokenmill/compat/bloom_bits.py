@@ -5,8 +5,6 @@ import numpy as np
 from tokenmill.data.dedup.bloom import kernels
 from tokenmill.data.words.hashes import Hashes
 
-__all__: list[str] = []
-
 
 def look_up(bits: kernels.Bits, items: Hashes, num_hashes: int) -> kernels.Flags:
     """Return for each item whether all of its bits are set."""

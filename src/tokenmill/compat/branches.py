@@ -9,8 +9,6 @@ from tokenmill.inference.generation.kv_cache import StaticCache
 from tokenmill.inference.packed_rows import merge_attention
 from tokenmill.kernels.attention import ScoreOptions, attention_with_lse
 
-__all__ = ["Branches"]
-
 
 class Branches:
     """Cascade attention: rows that continue one prefix, whose KV cache is stored once.

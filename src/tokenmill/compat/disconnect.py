@@ -10,8 +10,6 @@ from typing import Any
 from fastapi import Request
 from fastapi.responses import Response
 
-__all__ = ["cancel_on_disconnect"]
-
 _CLIENT_CLOSED_REQUEST = 499
 """The status with which nginx logs a request whose client has disconnected."""
 

@@ -8,8 +8,6 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 
 def find_excess_requests(recipe: Recipe, run_dir: str, executor: Executor) -> list[str]:
     """Return a message for each limit of the cluster that the remaining jobs exceed."""

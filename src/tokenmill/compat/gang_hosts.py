@@ -9,8 +9,6 @@ from typing import Any
 
 from tokenmill.run_folder.evidence.failures import NOT_THE_NODE, at_fault
 
-__all__ = ["bad_hosts_of_gang"]
-
 _BAD_ATTEMPTS = 2
 """A node is avoided once its ranks have caused this many failed attempts of a gang."""
 

@@ -11,8 +11,6 @@ from tokenmill.errors import FormatError
 from tokenmill.models.gguf.table import _ENDS, _MODULES
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["gguf_name", "to_pairs"]
-
 
 def gguf_name(name: str) -> str:
     """Return the name that a tokenmill parameter has in GGUF files of Llama and Qwen.

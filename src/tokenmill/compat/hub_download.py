@@ -13,8 +13,6 @@ from tokenmill.storage.model_files import is_description, whole_name
 from tokenmill.storage.names import FileInfo
 from tokenmill.storage.web_client import WebClient
 
-__all__ = ["download_commit", "download_model", "needed_files"]
-
 _WEIGHTS = (".safetensors", ".bin", ".gguf")
 
 

@@ -10,8 +10,6 @@ import functools
 import hashlib
 from pathlib import Path
 
-__all__ = ["digest_of", "remove_stale"]
-
 _DECORATORS = (b"@compiled", b"@intrinsic", b"@_instructions")
 
 

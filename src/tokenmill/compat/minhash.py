@@ -6,8 +6,6 @@ Deprecated: use ``tokenmill.data.dedup.minhash_kernels.signature``.
 from tokenmill.data.dedup.minhash_kernels import lower_minima
 from tokenmill.data.words.hashes import Hashes
 
-__all__: list[str] = []
-
 
 def lower(minima: Hashes, values: Hashes, multipliers: Hashes, offsets: Hashes, at: int) -> None:
     """Update ``minima[at : at + 4]`` with the smallest ``a x + b`` over ``values``."""

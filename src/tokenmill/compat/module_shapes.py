@@ -8,13 +8,11 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import nn
 
-from tokenmill.models.parameter_shapes import ParameterShard
+from tokenmill.models.layers.sizes import ParameterShard
 from tokenmill.models.parameters import exact_names, placements
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
-
-__all__ = ["meta_layout", "pieces"]
 
 
 def meta_layout(mesh: Mesh, rank: int = 0, *, sequence_parallel: bool = False) -> Layout:

@@ -14,19 +14,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_numeric
 from tokenmill.compat.vector_code import LANES, dot_int4, dot_int8, dots
 
-__all__ = [
-    "BLOCK",
-    "HALF",
-    "INT4",
-    "INT8",
-    "NF4",
-    "Floats",
-    "PackedArrays",
-    "multiply",
-    "unpack",
-    "unpack_row",
-]
-
 Floats = npt.NDArray[np.float32]
 INT8, INT4, NF4 = range(3)
 BLOCK = 64

@@ -17,8 +17,6 @@ from tokenmill.kernels.cpu.atomics import cgutils, matrix_at
 from tokenmill.kernels.cpu.machine_code import LONG
 from tokenmill.kernels.cpu.numba_ops import Floats
 
-__all__: list[str] = []
-
 FLOAT32, BFLOAT16 = -1, -2
 """The codes of the weight kinds that are not quantized."""
 MAX_COLUMNS = 768

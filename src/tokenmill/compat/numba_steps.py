@@ -19,8 +19,6 @@ from tokenmill.kernels.cpu.atomics import call_kernel, cgutils, ir, matrix_at
 from tokenmill.kernels.cpu.numba_ops import Floats, Places, exp_of_negative, rms_norm, swiglu
 from tokenmill.kernels.cpu.paged_attention import copy_row, rotate_row
 
-__all__: list[str] = []
-
 TILE_KEYS = 8
 TILE_HEADS = 3
 """Number of query heads that share each load of a key or a value."""

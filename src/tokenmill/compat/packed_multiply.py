@@ -12,9 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.packed_products import BLOCK, PackedWeight
-
-__all__ = ["multiply", "multiply_rows"]
+from tokenmill.kernels.packed_products import PackedWeight
+from tokenmill.kernels.sizes import BLOCK
 
 
 def multiply(inputs: Tensor, packed: PackedWeight, outputs: Tensor) -> None:

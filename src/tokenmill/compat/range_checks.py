@@ -7,8 +7,6 @@ from collections.abc import Sequence
 
 from tokenmill.config.values import check_range
 
-__all__ = ["at_least", "check_ranges", "share"]
-
 
 def check_ranges(
     config: object,

@@ -16,15 +16,6 @@ from tokenmill.recipes.external_models import import_encoders, import_external_m
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 
-__all__ = [
-    "with_benchmarks",
-    "with_budget",
-    "with_encoders",
-    "with_given_tokenizers",
-    "with_hub_names",
-    "with_imports",
-]
-
 _Rewritten = tuple[dict[str, Mapping[str, Any]], dict[str, Any]]
 """The jobs and the inputs of a rewritten recipe."""
 _NOWHERE = Place("recipe")

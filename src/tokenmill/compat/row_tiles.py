@@ -11,14 +11,6 @@ from tokenmill.compat.numba_packed import BLOCK, HALF, INT4, INT8
 from tokenmill.compat.tile_code import AHEAD_BYTES, LANES, TILE_ROWS, TileCode, dot_lanes, instructions
 from tokenmill.kernels.cpu.atomics import cgutils, ir
 
-__all__ = [
-    "integer_row_by_eight",
-    "integer_row_by_four",
-    "integer_tile_by_one",
-    "round_to_bytes",
-    "unpack_nf4",
-]
-
 _LINE_BYTES = 64
 _FLOAT = ir.FloatType()
 _BYTE = ir.IntType(8)

@@ -22,8 +22,6 @@ from tokenmill.base.jit import compiled_numeric
 from tokenmill.compat.numba_packed import BLOCK, Floats, PackedArrays, multiply
 from tokenmill.kernels.cpu.atomics import add, load, matrix_at, nanoseconds, replace, sched_yield, store
 
-__all__ = ["MAX_WIDTH", "Board", "Helpers", "help_out", "share", "take_parts"]
-
 MAX_WIDTH = 1 << 17
 """Maximum length of a weight's row. Each helper has scratch memory for two such rows."""
 # Indices into the board, on cache lines of their own.

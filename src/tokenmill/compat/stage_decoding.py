@@ -13,8 +13,6 @@ from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.stage import Stage
 from tokenmill.models.dtypes import dtype_name
 
-__all__ = ["Decoding"]
-
 
 class Decoding:
     """Generates samples for prompts with the model of a ``Stage``.

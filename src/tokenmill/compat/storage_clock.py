@@ -7,8 +7,6 @@ import os
 
 from tokenmill import storage
 
-__all__ = ["read_storage_time"]
-
 
 def read_storage_time(run_url: str) -> float | None:
     """Return the current time by the file server's clock, or None on an object store.

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 from tokenmill.config.values import check_range
 
-__all__ = ["Suggestion", "rescale", "suggest"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Suggestion:

@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill.kernels.cpu.atomics import cgutils, intrinsic, ir, types
 from tokenmill.kernels.cpu.machine_code import Code, host
 
-__all__ = ["TileCode"]
-
 LANES = host().lanes
 TILE_ROWS = 6
 """Rows in a tile. With two inputs, its sums and operands fill the 16 registers of AVX2."""

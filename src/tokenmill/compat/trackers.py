@@ -13,8 +13,6 @@ from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.run_folder.reporting.telemetry import Number, Tracker
 
-__all__ = ["Rows", "TrackerKind", "Trackers", "open_trackers"]
-
 TrackerKind = Literal["tensorboard", "wandb", "trackio"]
 Rows = Sequence[Mapping[str, str | Number]]
 

@@ -10,8 +10,6 @@ from tokenmill.operations.curves.labels import METHOD_LABELS
 from tokenmill.operations.curves.logged_steps import on_usual_sample
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["add_to_report"]
-
 PLOTS = {metric: label.stored_title or label.title for metric, label in METHOD_LABELS.items()}
 """The plot title of each alignment metric."""
 

@@ -9,8 +9,6 @@ from tokenmill.run_folder.reporting.markup import Html
 from tokenmill.run_folder.reporting.page import card, collapsed, full_page
 from tokenmill.run_folder.reporting.svg import picture
 
-__all__ = ["details", "drawing", "page_section", "whole_page"]
-
 
 def whole_page(title: str, body: Iterable[str]) -> str:
     """Return a complete page from a plain-text title and HTML parts."""

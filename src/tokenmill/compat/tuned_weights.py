@@ -15,8 +15,6 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.layout import Placement
 from tokenmill.parallel.sharded_weights import gathered_in_turn
 
-__all__ = ["adapter_weights", "squared_change"]
-
 
 def adapter_weights(model: Transformer) -> Iterator[tuple[str, Tensor, Placement]]:
     """Yield the name, values and placement of each trainable parameter, with adapters unmerged.

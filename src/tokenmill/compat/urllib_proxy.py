@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 from tokenmill.storage.network.proxies import proxy_error
 
-__all__ = ["hiding_malformed_proxy"]
-
 
 @contextlib.contextmanager
 def hiding_malformed_proxy(scheme: str) -> Iterator[None]:

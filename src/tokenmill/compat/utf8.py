@@ -3,8 +3,6 @@
 Deprecated: use ``bytes.decode`` and ``str.encode``.
 """
 
-__all__: list[str] = []
-
 
 def decode_utf8(data: bytes) -> str:
     """Decode UTF-8 bytes, or raise ``UnicodeDecodeError``."""

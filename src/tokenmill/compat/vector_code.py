@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.base.extras import optional
 
-__all__ = ["LANES", "cgutils", "dot_int4", "dot_int8", "dots", "intrinsic", "ir", "types"]
-
 _PURPOSE = "packed weights on a CPU"
 types = optional("numba.core.types", _PURPOSE)
 ir = optional("llvmlite.ir", _PURPOSE)

@@ -9,8 +9,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
 
-__all__: list[str] = []
-
 _REGEXP = {"re": "http://exslt.org/regular-expressions"}
 _ATTRIBUTE = lazy_pattern(r"@[\w-]+")
 _MAX_CACHED = 100_000

@@ -11,8 +11,6 @@ from tokenmill.evaluation.tasks.items import PREPARED, Item, _prepared_item, rea
 from tokenmill.evaluation.tasks.questions import Benchmark, Question, Row
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["read_items"]
-
 
 def read_items(piece: Piece, file_format: str) -> Iterator[Item]:
     """Yield the evaluation items of a piece of an input file, in order.

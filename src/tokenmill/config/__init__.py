@@ -7,5 +7,3 @@
 ``typos`` corrects a misspelt flag or command. ``values`` does not import the YAML parser, so workers can
 build their configs without that cost.
 """
-
-__all__: list[str] = []

@@ -8,8 +8,6 @@ from collections.abc import Iterable
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["allow_imports", "is_allowed", "is_among"]
-
 _allowed: set[str] = set()
 
 

@@ -29,8 +29,6 @@ from tokenmill.base.installer import install_hint
 from tokenmill.config.values import Place, import_site, line_of, near_module, nearest
 from tokenmill.errors import ConfigError, TokenmillError
 
-__all__ = ["Interface", "add_kind", "blaming", "check_fields", "import_custom", "name_of", "source_of"]
-
 _PYTHONPATH = "PYTHONPATH"
 _SKIPPED_PACKAGES = frozenset({"tokenmill", "torch", *sys.stdlib_module_names})
 """Packages whose stack frames are skipped when a traceback is searched for the user's code."""

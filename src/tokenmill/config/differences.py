@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.config.values import plain
 
-__all__: list[str] = []
-
 
 def flatten(
     value: Any, keys: tuple[Any, ...] = (), *, enters_list: Callable[[Sequence[Any]], bool] | None = None

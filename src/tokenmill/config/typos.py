@@ -9,8 +9,6 @@ correction starts the wrong work.
 import re
 from collections.abc import Iterable
 
-__all__: list[str] = []
-
 _KEYBOARD_ROWS = "qwertyuiop asdfghjkl zxcvbnm"
 _VOWELS = set("aeiou")
 _MIN_LETTERS = 3

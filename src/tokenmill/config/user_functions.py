@@ -22,8 +22,6 @@ from tokenmill import storage
 from tokenmill.config.custom import add_module_folder, import_custom, is_on_path
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 
 def names_function(text: str) -> bool:
     """Return whether a text names a user's function, and not a built-in checker such as ``number``."""

@@ -38,27 +38,6 @@ from tokenmill.base.installer import install_hint
 from tokenmill.base.quantities import Quantity, classify_field, parse_duration, parse_size
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
 
-__all__ = [
-    "ByName",
-    "Check",
-    "Path",
-    "Place",
-    "T",
-    "added",
-    "build",
-    "changed",
-    "check_range",
-    "check_value",
-    "import_site",
-    "line_of",
-    "load_entry",
-    "missing_package",
-    "near_module",
-    "nearest",
-    "plain",
-    "unknown",
-]
-
 T = TypeVar("T")
 Path = tuple[str, ...]
 _ADDED_DEFAULT = "tokenmill.added"

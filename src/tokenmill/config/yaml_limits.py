@@ -10,8 +10,6 @@ from typing import Any
 
 import yaml
 
-__all__: list[str] = []
-
 MAX_DEPTH = 100
 _MIN_ALLOWED_VALUES = 100_000
 _MAX_VALUES_PER_CHARACTER = 10

@@ -41,23 +41,7 @@ from tokenmill.config.values import Path, Place, build, load_entry, nearest, pla
 from tokenmill.config.yaml_limits import MAX_DEPTH, check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
 
-__all__ = [
-    "Path",
-    "Place",
-    "Values",
-    "build",
-    "dropped_keys",
-    "format_value",
-    "is_merge",
-    "load_entry",
-    "load_yaml",
-    "nearest",
-    "override",
-    "parse_override",
-    "parse_yaml",
-    "plain",
-    "unknown",
-]
+__all__ = ["Path", "Place", "build", "load_entry", "nearest", "plain", "unknown"]
 
 _LISTS = (Sequence, Set, ValuesView, Iterator)
 """The types that are converted to a list.

@@ -53,5 +53,3 @@ Foundations:
 >>> to_line(Document(id="a", text="A text.")).decode().strip()
 '{"id":"a","metadata":{},"text":"A text.","url":""}'
 """
-
-__all__: list[str] = []

@@ -21,8 +21,6 @@ from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.tokens.engine import Encoded, may_have_huge_word
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _CHECKED_TEXTS = 32
 _CHECKED_CHARACTERS = 4000
 _FULLY_CHECKED_BYTES = 200_000_000

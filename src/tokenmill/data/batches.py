@@ -15,8 +15,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, ReadItem
 from tokenmill.data.packed_texts import PackedTexts, list_lengths
 
-__all__: list[str] = []
-
 Batch = list[Document]
 MAX_BATCH_DOCUMENTS = 1024
 MAX_BATCH_BYTES = 1 << 18

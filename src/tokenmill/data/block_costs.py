@@ -13,8 +13,6 @@ from tokenmill.data.words.languages import JIEBA, SPACY_PREFIX
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.workload import Workload
 
-__all__ = ["pipeline_workload"]
-
 # CPU seconds per GB of compressed input, on one core of a 2 GHz Xeon.
 _READ_AND_WRITE_SECONDS = 60.0
 _WIKITEXT_SECONDS = 6000.0  # a GB of XML takes 1,500 seconds, and bzip2 compresses it to a quarter

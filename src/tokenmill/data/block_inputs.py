@@ -13,8 +13,6 @@ from typing import Any, TypeVar, cast
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 
-__all__: list[str] = []
-
 Settings = TypeVar("Settings")
 _PREFIX = "input:"
 

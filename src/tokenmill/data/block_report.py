@@ -17,8 +17,6 @@ from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.reporting.telemetry import Counters
 
-__all__: list[str] = []
-
 _MAX_KEPT = 4
 _MAX_REJECTS = 24
 _MAX_PER_REASON = 2

@@ -28,22 +28,13 @@ from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.custom import CustomBlock, block_of
 from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import (
-    Account,
-    ReaderConfig,
-    account_of,
-    read_batches,
-    read_lazily,
-    report_reading,
-)
+from tokenmill.data.readers import Account, ReaderConfig, read_batches, read_lazily
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
-from tokenmill.data.task_reading import keep_rows
+from tokenmill.data.task_reading import account_of, keep_rows, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.task.document_watch import shorten
-
-__all__: list[str] = []
 
 
 def run_blocks(

@@ -18,8 +18,6 @@ from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.storage.paths import find_broken_links
 
-__all__: list[str] = []
-
 
 def count_broken_links(task: Task, account: Account) -> None:
     """Record the broken links of the inputs that ``account`` has read as skipped files.

@@ -50,8 +50,6 @@ from tokenmill.data.filters.web_lines import WebLines, WebLinesConfig
 from tokenmill.data.filters.where import Where, WhereConfig
 from tokenmill.data.selection.upsample import Upsample, UpsampleConfig
 
-__all__: list[str] = []
-
 BlockConfig = (
     UrlConfig
     | ExtractConfig

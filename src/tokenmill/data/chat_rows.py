@@ -7,13 +7,12 @@ so it accepts the same file formats, and returns each record as a dictionary of 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.readers import read_documents
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.chat.row_formats import COLUMNS, NAMES, Row, without_nulls
-
-__all__: list[str] = []
 
 _COLUMNAR = ("parquet", "arrow")
 """Formats that store a null wherever a row lacks a key that another row has."""

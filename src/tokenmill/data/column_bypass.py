@@ -24,8 +24,6 @@ from tokenmill.data.packed_texts import pack_texts
 from tokenmill.data.text.prose import KINDS_KEY
 from tokenmill.data.writers import PortWriter
 
-__all__: list[str] = []
-
 
 class RowVerdict(NamedTuple):
     """A filter's decision about one row of a batch."""

@@ -16,8 +16,6 @@ from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import needs_escape
 from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
 
-__all__: list[str] = []
-
 _LINE_END = orjson.Fragment(b"\n")
 _BEFORE_ID = np.frombuffer(b'{"id":', np.uint8)
 _BEFORE_METADATA = np.frombuffer(b',"metadata":', np.uint8)

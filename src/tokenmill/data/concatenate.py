@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import InputCost, Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 
-__all__: list[str] = []
-
 _SECONDS_PER_GB = 0.001
 """The job's declared time per GB of input. It is tiny but not 0, since 0 means unknown."""
 

@@ -8,8 +8,6 @@ that derives ids. Tokenization reads the marker to keep held-out text out of tra
 import re
 from collections.abc import Iterable
 
-__all__: list[str] = []
-
 _MARK = "#copy="
 _COPY = re.compile(rf"{_MARK}\w+")
 

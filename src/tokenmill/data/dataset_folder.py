@@ -30,11 +30,12 @@ from tokenmill.data.document import ByteSink
 from tokenmill.data.flat_tables.batches import restore_batches
 from tokenmill.data.flat_tables.parquet import convert_to_arrow, join_parquet
 from tokenmill.data.formats.tables import COLUMNS, TableSink
-from tokenmill.data.publishing.destination import Destination, check_upload, copy_checked
+from tokenmill.data.publishing.destination import Destination, check_upload
 from tokenmill.data.publishing.layout import build_glob, find_splits, place_files
 from tokenmill.data.publishing.reading import read_published, restore_infinities
 from tokenmill.data.publishing.survey import Survey
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import checker
@@ -44,8 +45,6 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.published import FILE_LIST
 from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
-
-__all__ = ["DatasetExportConfig", "FolderConfig", "copy_checked", "run", "run_folder"]
 
 _TYPED_WORKLOAD = Workload(max_shard_bytes=500_000_000, memory_bytes=2_000_000_000)
 

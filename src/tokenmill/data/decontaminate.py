@@ -47,8 +47,6 @@ from tokenmill.data.words import Hashes, words_of
 from tokenmill.data.words.chunks import Offsets, chunk_layout, letters_of, ngram_hashes
 from tokenmill.errors import ConfigError, FormatError, InputError
 
-__all__ = ["DecontaminateConfig"]
-
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = BinaryFormat(name="an n-gram index", magic=b"TMNGRAMS", version=VERSION, header=_HEADER)

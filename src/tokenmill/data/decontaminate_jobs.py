@@ -37,8 +37,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.listing.file_columns import load_columns, without_text
 
-__all__ = ["DecontaminateJobConfig", "NgramIndexConfig", "TaskConfig", "run_filter", "run_index"]
-
 EXTENSION = ".ngrams"
 
 # A placeholder in a text template, such as {question} or {choices.text}.

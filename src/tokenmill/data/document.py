@@ -29,23 +29,6 @@ import zstandard
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, dump_layout, find_free_name, find_owners
 from tokenmill.errors import FormatError, VersionError
 
-__all__ = [
-    "EXTENSION",
-    "FRAME_BYTES",
-    "VERSION",
-    "ByteSink",
-    "Document",
-    "DocumentWriter",
-    "Frame",
-    "batched",
-    "first_key",
-    "is_documents_file",
-    "read_frame",
-    "read_frames",
-    "read_lines",
-    "to_line",
-]
-
 EXTENSION = ".jsonl.zst"
 VERSION = 1
 FRAME_BYTES = 1 << 20

@@ -15,8 +15,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import RowLayout
 
-__all__: list[str] = []
-
 Columns = Mapping[str, Sequence[Any]]
 
 

@@ -32,7 +32,7 @@ from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import choose_device, choose_dtype, threads
 from tokenmill.parallel.gpu_check import require_given_gpu
 
-__all__ = ["EncoderOptions", "SequenceClassifier", "require_given_gpu"]
+__all__ = ["require_given_gpu"]
 
 Floats = npt.NDArray[np.float32]
 Encoded = dict[str, list[int]]

@@ -27,8 +27,6 @@ from tokenmill.data.text.html_detection import is_html, is_whole_page
 from tokenmill.data.wiki.reader import REVISION_KEY
 from tokenmill.run_folder.jobs.job import Piece, Task
 
-__all__ = ["ExtractConfig"]
-
 _SPARED_PAGES = "spared_pages"
 """Counter of the table rows in which a whole HTML page was left unextracted (see ``table_cells``)."""
 

@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting.units import size
 
-__all__ = ["FetchConfig", "run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class FetchConfig:

@@ -30,8 +30,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
-__all__ = ["FineWeb2FilterConfig", "FineWeb2LanguageConfig", "filters_of", "run_filter", "run_language"]
-
 _GLOTLID = "cis-lmu/glotlid"
 _GLOTLID_FILE = "model_v3.bin"
 _CODE_OF_SPLITTER = {languages.UNICODE: "und", languages.JIEBA: languages.JIEBA} | {

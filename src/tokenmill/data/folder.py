@@ -20,13 +20,13 @@ from typing import BinaryIO
 
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import ReadItem
-from tokenmill.data.formats.account import WITHOUT_TEXT, WholeInput
+from tokenmill.data.formats.account import WITHOUT_TEXT, Account, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
 from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.json_tables import WholeTableError
 from tokenmill.data.formats.lines import read_lines_of
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.text import may_guess_encoding
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.source_files.reader import suggest_recipe
@@ -43,8 +43,6 @@ from tokenmill.run_folder.task.document_watch import (
     OTHER_FILES_TITLE,
     shorten,
 )
-
-__all__: list[str] = []
 
 _Read = Callable[[BinaryIO, ReadContext], Iterator[ReadItem]]
 _MAX_NAMED = 200  # skipped files that a note in the report lists

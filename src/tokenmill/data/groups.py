@@ -11,8 +11,6 @@ from urllib.parse import urlsplit
 from tokenmill.data.document import Document
 from tokenmill.data.text.caching import cache_short
 
-__all__ = ["UNKNOWN", "Kind", "domain_of"]
-
 Kind = Literal["all", "domain", "suffix", "language"]
 UNKNOWN = "unknown"
 _SECOND_LEVELS = re.compile("ac|co|com|edu|go|gob|gov|gouv|gv|ltd|me|mil|ne|net|nom|or|org|plc|sch")

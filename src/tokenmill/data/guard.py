@@ -37,8 +37,6 @@ from tokenmill.run_folder.task.document_watch import (
     shorten,
 )
 
-__all__: list[str] = []
-
 _Result = TypeVar("_Result")
 _Batch = TypeVar("_Batch", bound=Sequence[Document])
 OnSkip = Callable[[Document, DocumentFault], None]

@@ -22,8 +22,6 @@ from tokenmill.data.packed_texts import pack_texts
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 
-__all__ = ["choose_heldout", "is_chosen", "is_heldout"]
-
 _DOCUMENTS_PER_HELDOUT = 10  # filling up a minimum holds out at most 1 in 10 documents of a small corpus
 _MAX_GROUP_CHARACTERS = 1 << 22
 _MAX_DOCUMENT_SHARE = 0.1

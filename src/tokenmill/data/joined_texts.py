@@ -15,8 +15,6 @@ from tokenmill.base.jit.arrays import append_to
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
 from tokenmill.tokens.engine.translation import SEPARATOR
 
-__all__: list[str] = []
-
 _SEPARATOR_BYTES = np.frombuffer(SEPARATOR.encode(), np.uint8)
 _OPENING_BRACKET = ord("<")
 _PART_BYTES = 1 << 17

@@ -15,8 +15,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 WORD_BREAKS = lazy_pattern(r"[^\w]+|_")
 _MAX_REORDERED = 5  # query parameters; each order costs a lookup
 _MAX_PARTS = 32

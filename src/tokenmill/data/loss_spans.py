@@ -11,8 +11,6 @@ from tokenmill.errors import FormatError
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 
 class SpanOptions(Protocol):
     """The part of ``TokenizeConfig`` that concerns loss spans."""

@@ -21,8 +21,6 @@ from tokenmill.run_folder.listing.file_columns import Partition, load_columns
 from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.listing.options import TEXT_UNITS
 
-__all__: list[str] = []
-
 _FORMATS_WITH_HEADER_ROW = ("csv", "xlsx")
 _MAX_CACHED = 64
 

@@ -6,8 +6,6 @@ from typing import overload
 import numpy as np
 import numpy.typing as npt
 
-__all__: list[str] = []
-
 Bytes = npt.NDArray[np.uint8]
 Offsets = npt.NDArray[np.int64]
 

@@ -16,7 +16,6 @@ from tokenmill.config.values import added, check_range
 from tokenmill.data import preloading
 from tokenmill.data.block_costs import pipeline_workload
 from tokenmill.data.block_inputs import names_of_inputs, pieces_of, with_inputs
-from tokenmill.data.block_report import Samples, excerpt
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.data.classifiers.encoder_loading import PACKAGES as ENCODER_PACKAGES
@@ -34,8 +33,9 @@ from tokenmill.data.filters.page_language import (
 )
 from tokenmill.data.filters.url import Url, UrlConfig
 from tokenmill.data.filters.where import Where, WhereConfig
-from tokenmill.data.readers import ReaderConfig, account_of
+from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_columns import find_file_without
+from tokenmill.data.task_reading import account_of
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.run_folder.jobs.job import Task
@@ -44,17 +44,7 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
 # Some of these names are imported only because users import them from here.
-__all__ = [
-    "BLOCKS",
-    "BlockConfig",
-    "PipelineConfig",
-    "Samples",
-    "account_of",
-    "excerpt",
-    "pieces_of",
-    "run",
-    "run_blocks",
-]
+__all__ = ["BLOCKS", "account_of", "run_blocks"]
 
 
 @dataclass(frozen=True, kw_only=True)

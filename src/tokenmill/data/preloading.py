@@ -15,8 +15,6 @@ from tokenmill.data.extraction.fast.text import load_models
 from tokenmill.data.words import characters
 from tokenmill.data.words.hashes import hash_codes
 
-__all__: list[str] = []
-
 _MODULES = {
     "code_language": ("pygments.lexers", "dulwich.attrs"),
     "code_licence": ("licenseclassifier",),

@@ -30,17 +30,17 @@ from tokenmill.data import folder
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch, cut_batches
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import ReadItem, list_field
-from tokenmill.data.formats.account import WholeInput
+from tokenmill.data.formats.account import Account, WholeInput
 from tokenmill.data.formats.office import office_worker
 from tokenmill.data.formats.pdf import pdf_worker
-from tokenmill.data.formats.reading import Account, Format, ReadContext, ReaderConfig, RecordForm
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig, RecordForm
 from tokenmill.data.named_columns import add_partition_columns, configure_reader
 from tokenmill.data.source_files.reader import is_folder, suggest_recipe
-from tokenmill.data.task_reading import account_of, report_reading
+from tokenmill.data.task_reading import account_of
 from tokenmill.data.wiki.reader import wiki_worker
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.listing.file_formats import COMPRESSIONS, FILE_FORMATS, FORMAT_BY_EXTENSION
+from tokenmill.run_folder.listing.file_formats import COMPRESSIONS, FILE_FORMATS, FORMAT_BY_EXTENSION, Format
 from tokenmill.run_folder.listing.file_types import (
     CONVERTED_FORMATS,
     ROW_FORMATS,
@@ -51,16 +51,7 @@ from tokenmill.run_folder.listing.file_types import (
 )
 from tokenmill.storage.paths import is_wiki_dump
 
-__all__ = [
-    "Account",
-    "Read",
-    "ReaderConfig",
-    "account_of",
-    "format_of",
-    "open_piece",
-    "read_documents",
-    "report_reading",
-]
+__all__ = ["Account", "ReaderConfig"]
 
 Read = Callable[[BinaryIO, ReadContext], Iterator[ReadItem]]
 _READERS: Mapping[Format, Read] = {

@@ -17,8 +17,6 @@ from typing import NamedTuple
 
 import orjson
 
-__all__: list[str] = []
-
 LAYOUT_KEY = "tokenmill_row"
 _MAX_CACHED = 64  # small, because the spellings of a layout may hold a whole cell
 Pairs = tuple[tuple[str, str], ...]

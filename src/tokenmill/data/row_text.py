@@ -28,8 +28,6 @@ from tokenmill.data.text.json_text import quote_replaced_numbers
 from tokenmill.data.text.line_matching import DividedText, divide_text
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 Span = tuple[int, int]
 """A range of characters: the start offset and the exclusive end offset."""
 

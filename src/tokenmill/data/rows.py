@@ -17,16 +17,16 @@ from typing import Any, NamedTuple, cast
 
 from tokenmill import storage
 from tokenmill.data.document import Document
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.columns import object_of
 from tokenmill.data.formats.lines import text_lines
-from tokenmill.data.formats.reading import Account, Format, ReaderConfig
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.readers import read_as, read_batches
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_formats import Format
 from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
-
-__all__: list[str] = []
 
 REPAIR_FIX = (
     "repair the file, or obtain it again; to skip a folder's other files, use a glob such as folder/*.jsonl"

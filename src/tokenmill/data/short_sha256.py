@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
 
-__all__: list[str] = []
-
 Words = NDArray[np.uint32]
 MAX_MESSAGE_BYTES = 55
 """A longer message needs a second block for its padding."""

@@ -15,8 +15,6 @@ from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.source_files import list_source_files
 
-__all__: list[str] = []
-
 _MAX_OPENED_FILES = 200
 """Maximum number of files to check, since every shard with a missing cell opens them.
 

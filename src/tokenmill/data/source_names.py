@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.sources import Source, differences, recorded_sour
 from tokenmill.run_folder.ledger import JobFolder, input_files, open_job_folder
 from tokenmill.run_folder.listing.options import split_options
 
-__all__ = ["group_by_source"]
-
 _EXTENSION = re.compile(r"(?<=.)\.[A-Za-z]\w*(\.(gz|zst|xz|bz2))?$")
 
 

@@ -6,8 +6,6 @@ from tokenmill.data.document import Document
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 
-__all__: list[str] = []
-
 
 class TableRows:
     """Tests with ``in`` whether a document of an input is a table row.

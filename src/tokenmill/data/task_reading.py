@@ -14,8 +14,9 @@ from typing import Literal
 
 from tokenmill.data import folder
 from tokenmill.data.broken_links import count_broken_links
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.progress import ReadProgress
-from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.guard import report_skipped
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.data.wiki.reader import SENTENCES_KEY, refuse_lost_text
@@ -24,8 +25,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.lineage import find_key_maker
 from tokenmill.run_folder.record.fields import STORED_PREFIX
-
-__all__: list[str] = []
 
 _MAX_LOGGED = 100
 

@@ -31,7 +31,8 @@ from tokenmill import storage
 from tokenmill.data.document import ByteSink, Document, read_frames
 from tokenmill.data.heldout import choose_heldout
 from tokenmill.data.loss_spans import label_mask
-from tokenmill.data.readers import ReaderConfig, account_of, number_documents, read_again
+from tokenmill.data.readers import ReaderConfig, number_documents, read_again
+from tokenmill.data.task_reading import account_of
 from tokenmill.data.tokenize import (
     TokenizeConfig,
     count_broken,
@@ -46,8 +47,6 @@ from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.provenance import DocumentOrigin
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["TextShard", "run_index"]
 
 EXTENSION = ".textindex"
 VERSION = 1

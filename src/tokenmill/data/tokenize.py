@@ -33,9 +33,10 @@ from tokenmill.data.heldout import (
     without_heldout_copies,
 )
 from tokenmill.data.loss_spans import label_mask
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, read_lazily
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.data.vocabulary.tokenizer_training import (
     TrainTokenizerConfig,
@@ -54,19 +55,10 @@ from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.provenance import ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput
-from tokenmill.tokens.special import END_TOKENS, TOKENIZER_NAME
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer
+from tokenmill.tokens.special import END_TOKEN, END_TOKENS, TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "TokenizeConfig",
-    "TokenizerImportConfig",
-    "TrainTokenizerConfig",
-    "encode_documents",
-    "load_tokenizer",
-    "run",
-    "run_import",
-    "run_train",
-]
+__all__ = ["TrainTokenizerConfig"]
 
 FILE_NAME = TOKENIZER_NAME
 _MIN_KERNEL_BYTES = 100_000_000

@@ -21,8 +21,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.storage.paths import is_description
 
-__all__ = ["CompileUrlsConfig", "run_compile"]
-
 FILE_NAME = "urls.list"
 _EXTRA_FILES = re.compile(r"(?i)(.*/)?(readme|licen[cs]e|cc-by|.*usage|.*expressions?)([.-][^/]*)?")
 """Matches the files that come with the lists of the University of Toulouse, and list no domains or URLs."""

@@ -32,8 +32,6 @@ from tokenmill.data.list_entries import clean_entry, normalize_entry
 from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import FormatError, InputError
 
-__all__ = ["WORDS", "Hashes", "UrlList", "list_of", "open_list", "plain_url", "read_lines"]
-
 _HEADER = struct.Struct("<8sIIQ")
 _FORMAT = BinaryFormat(name="a compiled list of URLs", magic=b"TMURLS\0\0", version=1, header=_HEADER)
 WORDS = ("hard_words", "soft_words", "substrings")

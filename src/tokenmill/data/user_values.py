@@ -12,8 +12,6 @@ from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
 from tokenmill.data.row_layout import RowLayout, find_owners
 
-__all__: list[str] = []
-
 # Metadata keys that are taken to be tokenmill's annotations by their name alone.
 _ANNOTATION_NAME = lazy_pattern(
     r"(identified_languages|perplexity_bucket|quality_bucket|content_kinds|converted_from|upsampled"

@@ -22,8 +22,6 @@ from tokenmill.data.task_reading import has_text_cells
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task, TaskOutput
 
-__all__ = ["PortWriter", "WriterConfig", "WriterFormat"]
-
 WriterFormat = Literal["documents", "jsonl", "jsonl.gz", "parquet", "arrow"]
 _MAX_LEVEL: Mapping[str, int] = {"jsonl.gz": 9}
 _BLOCK_BYTES = 1 << 20
@@ -102,6 +100,7 @@ class LineSink:
 
 
 def open_writer(sink: ByteSink, config: WriterConfig) -> DocumentWriter | LineSink | TableSink:
+    """Return a writer of documents in the format of ``config``."""
     match config.format:
         case "documents":
             return DocumentWriter(sink, level=config.level)

@@ -15,8 +15,6 @@ Workers import this package too. The executor classes need the driver, so they a
 import importlib
 from typing import Any
 
-__all__: list[str] = []
-
 
 def __getattr__(name: str) -> Any:
     if name not in ("LocalPipelineExecutor", "SlurmPipelineExecutor"):

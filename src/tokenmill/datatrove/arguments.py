@@ -17,8 +17,6 @@ from tokenmill.base.internals import read_internal
 from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 CARRIED = (
     *("pipeline", "tasks", "workers", "logging_dir", "depends", "skip_completed", "randomize_start_duration"),
     *("local_tasks", "local_rank_offset", "cpus_per_task", "gpus_per_task", "job_name", "depends_job_id"),

@@ -17,8 +17,6 @@ from tokenmill.datatrove.stock_record import describe_difference
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.storage.fingerprints import FilesFingerprint
 
-__all__: list[str] = []
-
 _FILE = "tokenmill.json"
 _FORMAT = 1
 _CHANGES = {

@@ -44,8 +44,6 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.pickles import Digester
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 10
 _ALL_COMPLETE = -1
 """The ``job_id`` that datatrove gives an executor that had nothing to submit."""

@@ -9,8 +9,6 @@ import lzma
 from collections.abc import Iterator
 from typing import Any
 
-__all__: list[str] = []
-
 
 @contextlib.contextmanager
 def complete_open_files() -> Iterator[None]:

@@ -28,8 +28,6 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.storage.names import PICKLES
 from tokenmill.storage.sharing import make_private_file
 
-__all__: list[str] = []
-
 FORMAT = 1
 
 

@@ -16,8 +16,6 @@ from fsspec.implementations.local import LocalFileSystem
 
 from tokenmill.storage.fingerprints import FilesFingerprint, LocalFiles
 
-__all__: list[str] = []
-
 _VERSION_KEYS = ("ETag", "etag", "blob_id", "md5Hash", "mtime", "LastModified", "created")
 """The keys under which fsspec's file systems give a file's version, the most exact first."""
 _UNLISTED = FilesFingerprint(sizes="", times="")

@@ -13,8 +13,6 @@ from tokenmill import storage
 from tokenmill.errors import JobError
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 
 def list_script_frames() -> Iterator[FrameType]:
     """Yield the frames of the code that has called an executor's ``run``, the innermost first."""

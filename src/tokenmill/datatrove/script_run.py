@@ -54,8 +54,6 @@ from tokenmill.run_folder.reading import folders_of, list_job_folders
 from tokenmill.storage.names import PICKLES
 from tokenmill.storage.sharing import make_private_file
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptOptions:

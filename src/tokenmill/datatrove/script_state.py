@@ -20,8 +20,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.assignments import ModuleState, list_caller_assignments
 from tokenmill.executors.frozen.pickles import Digester, pickle_value
 
-__all__: list[str] = []
-
 _COLLECTING_METHODS = ("add", "append", "extend", "insert", "setdefault", "update")
 _COLLECTING_TYPES = (int, float, list, set, dict, Counter, defaultdict, deque)
 

@@ -8,8 +8,6 @@ import inspect
 from collections.abc import Sequence
 from typing import Any
 
-__all__: list[str] = []
-
 
 def describe_difference(pipeline: Sequence[Any], recorded: Sequence[Any]) -> str:
     """Describe the first difference from the recorded steps, or return "" if none is found."""

@@ -15,5 +15,3 @@ diagnosis can run on a login node.
 >>> slower_than_peers({0: 700.0, 1: 690.0, 2: 350.0, 3: 710.0}, 0.85)
 {2: 0.5}
 """
-
-__all__: list[str] = []

@@ -5,8 +5,6 @@ from typing import Literal
 
 from tokenmill.config.values import check_range
 
-__all__ = ["DoctorConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class DoctorConfig:

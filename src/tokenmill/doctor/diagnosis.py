@@ -17,8 +17,6 @@ from tokenmill.doctor.recipe.results import RecipeResult
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.hardware import Hardware
 
-__all__ = ["Diagnosis", "diagnose"]
-
 _MIN_SHARE_OF_PLAN = 0.6
 """Warn if the measured MFU is below this share of the MFU that ``tokenmill plan`` predicts."""
 _MIN_SHARE_OF_PEAK = 0.4

@@ -15,8 +15,6 @@ from tokenmill.doctor.journal import RankRecord, read_records
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["Evidence", "RankExit", "read_evidence", "srun_exits"]
-
 _MAX_NAMED_NODES = 8
 
 

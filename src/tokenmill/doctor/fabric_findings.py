@@ -13,8 +13,6 @@ from tokenmill.executors.gangs.fabric import FABRIC_FIXES
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _WARNING_SHARE = 0.25
 """Warn if links reach less than this share of the hardware file's bandwidth.
 

@@ -24,8 +24,6 @@ from tokenmill.run_folder.evidence.records import (
 )
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["Finding", "deviations", "find", "link_bandwidths", "slower_than_peers"]
-
 _MIN_SHARES_ON_CPUS = {"matmul": 0.5, "memory": 0.25, "link": 0.25}
 """Share of the peers' speed below which a CPU rank is slow. It is low, since such ranks share cores."""
 _MIN_SHARES_ON_GPUS = {"matmul": 0.85, "memory": 0.8, "link": 0.6}

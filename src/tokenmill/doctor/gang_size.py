@@ -12,8 +12,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.sites.site import Site
 
-__all__ = ["GangSize", "gang_size"]
-
 # Cores and host memory of a rank with a GPU, unless the nodes have less.
 _GPU_CPUS = 4
 _GPU_MEMORY_BYTES = 16_000_000_000

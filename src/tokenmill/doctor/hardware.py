@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.memory import TrainingLayout
 from tokenmill.training.planning.speed import speed_of
 
-__all__ = ["TrainingSpeed", "hardware_text", "measured_hardware", "training_speed"]
-
 # Share of a large matmul's speed that the matmuls and the attention reach during training on a GPU. These are
 # roughly the ratios in configs/hardware/h100.yaml, which are fitted to published training runs.
 _MATMUL_SHARE = 0.8

@@ -7,8 +7,6 @@ from tokenmill.doctor.config import DoctorConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["run"]
-
 
 @role("check")
 @ports(lambda config: Ports(gives=("checks",), packages=("torch",)))

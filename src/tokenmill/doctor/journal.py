@@ -20,8 +20,6 @@ from tokenmill.base.environment import variable
 from tokenmill.errors import GangError
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
-__all__ = ["CheckJournal", "CheckResult", "RankRecord", "error_of", "read_records"]
-
 CheckResult = dict[str, Any]
 """The measurements of one check, by name.
 

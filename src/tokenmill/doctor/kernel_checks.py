@@ -18,21 +18,18 @@ from tokenmill.doctor.journal import CheckJournal, CheckResult, error_of
 from tokenmill.kernels import adamw, cross_entropy, grouped_mm, norm, packed_products, rope, ssd, swiglu
 from tokenmill.kernels.attention import (
     ScoreOptions,
-    Spans,
     attention,
     attention_backward,
     attention_reference,
     attention_with_lse,
     document_spans,
-    packed_sequences,
 )
+from tokenmill.kernels.attention_masks import Spans, packed_sequences
 from tokenmill.kernels.convolution import causal_convolution, causal_convolution_reference
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation
 from tokenmill.kernels.log_probabilities import log_probabilities
 from tokenmill.kernels.paged_flash import PageTable, count_parts, paged_attention
-
-__all__ = ["KernelCase", "check_kernels", "compare", "kernel_cases"]
 
 _TOLERANCES = {torch.float32: 1e-4, torch.bfloat16: 5e-2}
 _LENGTHS = (70, 1, 129)

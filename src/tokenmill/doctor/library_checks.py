@@ -18,8 +18,6 @@ from tokenmill.kernels.matmuls.fp8 import fp8_checks
 from tokenmill.kernels.matmuls.wide import wide_checks
 from tokenmill.kernels.ssd import ssd_checks
 
-__all__ = ["check_libraries"]
-
 LIBRARIES: tuple[Callable[[torch.device], Sequence[LibraryCheck]], ...] = (
     flash_checks,
     gated_delta_checks,

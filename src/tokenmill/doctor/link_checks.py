@@ -20,8 +20,6 @@ from tokenmill.doctor.timing import best_seconds
 from tokenmill.parallel import collectives
 from tokenmill.parallel.collectives import Group, World
 
-__all__ = ["check_collectives", "check_pairs"]
-
 _NUM_VALUES = {"cuda": 1 << 26, "cpu": 1 << 19}
 """Number of float32 values in a message, enough to reach the full bandwidth of NCCL or gloo."""
 _REPEATS = 8

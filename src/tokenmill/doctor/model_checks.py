@@ -23,7 +23,8 @@ from tokenmill.doctor.timing import synchronize
 from tokenmill.doctor.workloads import layouts, parity_training, small_model, speed_training
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.models.parameters import initialise
 from tokenmill.models.transformer import Transformer
@@ -33,8 +34,6 @@ from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.trainer_config import TrainerConfig
-
-__all__ = ["check_alone", "check_generation", "check_layouts", "check_speed"]
 
 _TRAINING_TOLERANCES = {"float32": 1e-3, "bfloat16": 5e-2}
 """Largest allowed relative deviation of losses and gradient norms, by dtype."""

@@ -25,8 +25,6 @@ from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["check_folder", "device_facts", "matmul_speed", "memory_speed", "versions"]
-
 _FILE_BYTES = 8_000_000
 """Size of the test file that each rank writes to the run folder."""
 _PROGRAM_SECONDS = 30.0

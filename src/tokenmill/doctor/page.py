@@ -10,8 +10,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.page import card, full_page, meter, table
 
-__all__ = ["doctor_page"]
-
 _MAX_BARS = 32
 
 

@@ -6,8 +6,6 @@ rank stands out from the ranks that were only paired with it.
 
 from collections.abc import Sequence
 
-__all__ = ["network_partners", "node_partners", "ranks_by_node"]
-
 _MAX_ROUNDS = 3
 
 

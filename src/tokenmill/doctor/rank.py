@@ -26,8 +26,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.gang import connect
 
-__all__ = ["check_rank"]
-
 
 def check_rank(config: DoctorConfig, task: Task) -> None:
     """Run all checks on this rank, and write the results to the job's output.

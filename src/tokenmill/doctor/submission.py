@@ -8,8 +8,6 @@ controllers run on the host and a container has no sbatch.
 from tokenmill import storage
 from tokenmill.doctor.findings import Finding
 
-__all__: list[str] = []
-
 _MAX_SHOWN = 400
 """Number of characters shown from the end of sbatch's output. Some clusters print a long banner first."""
 

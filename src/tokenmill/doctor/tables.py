@@ -10,8 +10,6 @@ from tokenmill.doctor.recipe.results import recipe_table
 from tokenmill.executors.planning.estimate import EstimateTable
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["kernel_table", "main_tables"]
-
 _NONE = "–"
 
 

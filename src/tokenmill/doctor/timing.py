@@ -7,8 +7,6 @@ import torch
 
 from tokenmill.base import system
 
-__all__ = ["best_seconds", "sustained_rate", "synchronize"]
-
 _NUM_WINDOWS = 6
 _GPU_CALLS = 8
 """Number of calls between two synchronizations, so that a GPU does not wait for the host."""

@@ -13,8 +13,6 @@ from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["layouts", "parity_training", "small_model", "speed_training"]
-
 _LARGE_GPU_BYTES = 30e9
 """Free GPU memory above which the speed check trains a larger model."""
 _MAX_DIRECT_RANKS = 16

@@ -20,5 +20,3 @@ The main modules:
 >>> f"{estimate.value:.2f} ± {estimate.stderr:.4f}"
 '0.51 ± 0.0354'
 """
-
-__all__: list[str] = []

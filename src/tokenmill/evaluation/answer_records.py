@@ -19,8 +19,6 @@ from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.tasks.items import REWARD, Problem
 from tokenmill.tokens.chat.parsing import final_answer
 
-__all__: list[str] = []
-
 GenerateFn = Callable[[Sequence[Problem]], Iterator[tuple[int, ModelResponse]]]
 """A function that generates answers, and yields each problem's index and samples as they finish."""
 

@@ -27,10 +27,11 @@ from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.served_model import watch_served_model
-from tokenmill.inference.engine import Engine, check_buffers, load_engine, resolve_engine, threads
+from tokenmill.inference.engine import Engine, check_buffers, load_engine, resolve_engine
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults
 from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
+from tokenmill.parallel.devices import threads
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
@@ -41,8 +42,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 from tokenmill.training.gang import connect
-
-__all__ = ["EvaluationRanks", "ModelBackend", "Question", "T", "open_backend"]
 
 Question = Item | Problem | HeldoutText
 T = TypeVar("T")

@@ -23,8 +23,6 @@ from dataclasses import dataclass
 from tokenmill.evaluation import metrics
 from tokenmill.evaluation.metrics import Estimate, Record
 
-__all__: list[str] = []
-
 MACRO_F1 = "macro_f1"
 """The name of the metric in results."""
 MAX_LABELS = 1000

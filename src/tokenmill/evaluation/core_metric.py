@@ -18,8 +18,6 @@ from tokenmill.evaluation.tasks.core_items import prompt_version
 from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.run_folder.reporting.units import with_error
 
-__all__ = ["core_groups", "report_core"]
-
 Tasks = Mapping[str, Mapping[str, Any]]
 _VERSIONS = (2, 1)
 

@@ -17,8 +17,6 @@ from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.messages import template_options
 
-__all__ = ["DetailsMergeConfig", "EvaluateConfig", "GenerativeConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RewardJudgeConfig:

@@ -32,8 +32,6 @@ from tokenmill.evaluation.shard_header import make_header, make_journal_key
 from tokenmill.inference.engine import task_engine
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
-__all__ = ["evaluate_resumably", "make_header", "make_task_manager", "update_counters"]
-
 _CHUNK = 512
 """The number of questions that a replica answers between two checks for a stop request."""
 _COUNTER_BY_RECORD_KIND = {"choice": "items", "text": "texts", "answer": "problems"}

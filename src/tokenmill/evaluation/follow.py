@@ -39,8 +39,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.tracking.tracked_job import TrackedJob, track_job
 
-__all__ = ["FollowConfig", "run"]
-
 _MAX_SLEEP_SECONDS = 1.0
 
 

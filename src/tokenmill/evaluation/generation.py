@@ -33,8 +33,6 @@ from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["GenerateFn", "local_generator"]
-
 _CLOSINGS = {marks.opening.strip(): marks.closing.strip() for marks in REASONING_MARKS.values()}
 """The closing mark for each mark that opens reasoning."""
 

@@ -11,8 +11,6 @@ from tokenmill import storage
 from tokenmill.errors import IdentityError
 from tokenmill.evaluation.metrics import Record
 
-__all__: list[str] = []
-
 _VARYING_KEYS = ("code_version", "device")
 """Header keys that may differ between shards. The merged header lists all of their values.
 

@@ -49,8 +49,6 @@ from tokenmill.training.trainer import check_with_folders, estimate_with_folders
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
 
-__all__ = ["InTrainingConfig", "run"]
-
 _CHUNK = 256
 """Questions per model replica between two checks for a stop request."""
 

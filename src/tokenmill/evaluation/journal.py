@@ -20,8 +20,6 @@ from tokenmill import storage
 from tokenmill.evaluation.metrics import Record
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["Journal"]
-
 FOLDER = "scored"
 """Name of the journals' folder inside a job's ``progress/`` folder."""
 _MIN_FLUSH_SECONDS = 2.0

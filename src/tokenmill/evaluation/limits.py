@@ -3,7 +3,5 @@
 They have their own module because loading a recipe must not import numpy.
 """
 
-__all__: list[str] = []
-
 MAX_REFUSED_SHARE = 0.01
 """Maximum share of the prompts that an endpoint may refuse."""

@@ -22,20 +22,6 @@ from typing import Any
 
 from tokenmill.errors import InputError
 
-__all__ = [
-    "NORMALISATIONS",
-    "ChoiceScores",
-    "Estimate",
-    "Record",
-    "bits_per_byte",
-    "choice_scores",
-    "correct",
-    "mean",
-    "mean_of",
-    "perplexity",
-    "soft_score",
-]
-
 Record = dict[str, Any]
 """The model's output for one item, problem or text, stored as one line of a details file."""
 

@@ -26,8 +26,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.shards import TokenShard, check_tokenizer, open_shards
 
-__all__ = ["NgramConfig", "ngram_losses", "run"]
-
 _Ids = NDArray[np.uint64]
 _DISCOUNT = 0.8
 """The absolute discount that Kneser-Ney subtracts from the count of each n-gram."""

@@ -31,8 +31,6 @@ from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
 
-__all__: list[str] = []
-
 T = TypeVar("T")
 
 

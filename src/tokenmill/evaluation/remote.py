@@ -8,8 +8,9 @@ from dataclasses import replace
 from typing import TypeVar
 
 from tokenmill.errors import InputError
+from tokenmill.evaluation.answer_records import GenerateFn
 from tokenmill.evaluation.evaluate_config import GenerativeConfig
-from tokenmill.evaluation.generation import GenerateFn, group_by_limits
+from tokenmill.evaluation.generation import group_by_limits
 from tokenmill.evaluation.grading.replies import (
     ModelResponse,
     ReplyLimits,
@@ -26,8 +27,6 @@ from tokenmill.inference.endpoint import Endpoint, GeneratedText, TextPrompt, Te
 from tokenmill.inference.endpoint.texts import REFUSED
 from tokenmill.inference.engine import Score
 from tokenmill.tokens.chat.formats import REASONING_MARKS
-
-__all__: list[str] = []
 
 T = TypeVar("T")
 _Replies = dict[TextPrompt, list[GeneratedText]]

@@ -41,8 +41,6 @@ from tokenmill.evaluation.tasks.core import CORE_METRIC, CORE_TASKS
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.reporting.units import with_error
 
-__all__ = ["RESULTS_VERSION", "read_details", "report", "summarise"]
-
 DETAILS_VERSION = 1
 RESULTS_VERSION = 1
 

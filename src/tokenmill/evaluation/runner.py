@@ -40,8 +40,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
-__all__ = ["run", "run_merge"]
-
 
 def ports_of_evaluation(config: EvaluateConfig) -> Ports:
     """Return the inputs and outputs of ``run``, whose docstring describes them."""

@@ -27,7 +27,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 if TYPE_CHECKING:  # plans and tables encode items without torch
     from tokenmill.inference.engine import Engine
 
-__all__ = ["Ids", "encode_choices", "encode_span", "score_items", "windows"]
 
 Ids = tuple[int, ...]
 

@@ -20,8 +20,6 @@ from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.endpoint.fields import identify_endpoint
 
-__all__: list[str] = []
-
 _OMITTED_ENGINE_OPTIONS = (
     "device",
     "compile",

@@ -23,8 +23,6 @@ from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["Results", "scores_of"]
-
 Results = Mapping[str, Any]
 
 

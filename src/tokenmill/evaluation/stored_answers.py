@@ -31,8 +31,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.parsing import final_answer
 
-__all__: list[str] = []
-
 _CHOICE_METRIC = "accuracy_per_character"
 """The primary metric of multiple-choice items whose task does not name one."""
 

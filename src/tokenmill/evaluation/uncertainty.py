@@ -16,8 +16,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.metrics import Estimate
 from tokenmill.operations.seeds.significance import t_p_value
 
-__all__ = ["Indices", "bootstrap", "difference", "interval", "t_critical_value"]
-
 Indices = npt.NDArray[np.int64]
 
 

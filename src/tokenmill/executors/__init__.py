@@ -23,5 +23,3 @@ back end::
 >>> BlockingExecutor().num_tasks(8)
 1
 """
-
-__all__: list[str] = []

@@ -19,8 +19,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.heartbeats import HeartbeatSender
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["Activity", "activity_of", "resume_hint", "running_seconds", "unseen_launches"]
-
 _MAX_CHECKED_TASKS = 64
 """Maximum number of tasks whose heartbeats are checked while SLURM lists the launch as running.
 

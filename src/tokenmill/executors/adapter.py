@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.job import Job, Resources
 if TYPE_CHECKING:
     from tokenmill.executors.sites.site import Site
 
-__all__: list[str] = []
-
 
 class ExecutorAdapter:
     """A wrapper that exposes an executor's optional capabilities, with defaults for missing ones.

@@ -34,11 +34,9 @@ from tokenmill.executors.documents.attempts import list_search_notes, needs_isol
 from tokenmill.executors.isolation import can_isolate, run_isolated
 from tokenmill.executors.leasing import (
     MANY_TASKS,
-    MAX_LEASE_CONFLICTS,
     MAX_PAUSE_SECONDS,
     MAX_STANDBY_TASKS,
     MIN_PAUSE_SECONDS,
-    SAMPLE,
     ShardLeases,
     await_plan,
     list_unfinished,
@@ -56,15 +54,6 @@ from tokenmill.run_folder.task.document_faults import resume_search
 from tokenmill.run_folder.task.document_watch import DocumentWatch
 
 # Only these constants are released names. The functions and classes are internal.
-__all__ = [
-    "MANY_TASKS",
-    "MAX_LEASE_CONFLICTS",
-    "MAX_PAUSE_SECONDS",
-    "MAX_STANDBY_TASKS",
-    "MIN_PAUSE_SECONDS",
-    "NUM_CHECKED",
-    "SAMPLE",
-]
 
 _MAX_FAILURES = 5
 """Number of failed attempts after which a task may give up. See ``_should_give_up``."""

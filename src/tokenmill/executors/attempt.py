@@ -56,8 +56,6 @@ from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep
 from tokenmill.run_folder.task.world import FileWorld, TaskWorld
 
-__all__ = ["TaskPosition", "attempt_name", "run_attempt", "shard_of"]
-
 AttemptOutcome = Literal[
     "done",  # the outputs are committed
     "late",  # another attempt committed first, or the job was cancelled

@@ -25,8 +25,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.full import full_disk_error
 from tokenmill.run_folder.task.document_watch import SearchStep
 
-__all__: list[str] = []
-
 
 def record_end(
     folder: JobFolder, record: Mapping[str, Any], task: Task, outcome: str, error: BaseException | None
@@ -74,6 +72,7 @@ class ErrorRecorder:
     """The message lines of the last logged error, kept to avoid logging that error twice."""
 
     def __call__(self, error: BaseException) -> None:
+        """Log the error, and record it at once if the task is a rank of a gang."""
         self.log(error)
         if self.task.job.layout != "gang":
             return

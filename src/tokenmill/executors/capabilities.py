@@ -30,20 +30,6 @@ if TYPE_CHECKING:
     from tokenmill.executors.launch_code import LaunchCode
     from tokenmill.executors.sites.site import Site
 
-__all__ = [
-    "ChecksMachine",
-    "ChecksRequests",
-    "ChecksRuns",
-    "ChoosesNodes",
-    "DescribesQueue",
-    "FreezesCode",
-    "HasSite",
-    "KeepsQueueView",
-    "RunsControllers",
-    "Scheduler",
-    "SharesGpus",
-]
-
 
 @runtime_checkable
 class ChecksMachine(Protocol):

@@ -15,8 +15,6 @@ from tokenmill.run_folder.jobs.job import Job
 if TYPE_CHECKING:
     from tokenmill.run_folder.graph import Node
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class JobSize:

@@ -22,8 +22,6 @@ from tokenmill.errors import JobError
 from tokenmill.run_folder.jobs.job import Job, Task
 from tokenmill.run_folder.task.document_faults import RECORD_KEY
 
-__all__: list[str] = []
-
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "RAYON_NUM_THREADS", "LOKY_MAX_CPU_COUNT")
 """Variables that cap the thread pools of libraries, which would otherwise use every core of the node.
 

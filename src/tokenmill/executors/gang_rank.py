@@ -23,8 +23,6 @@ from tokenmill.run_folder.evidence.records import as_lost
 from tokenmill.run_folder.leases import Heartbeat
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["work_gang"]
-
 _log = logging.getLogger("tokenmill.worker")
 
 

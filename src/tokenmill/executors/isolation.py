@@ -42,8 +42,6 @@ from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, Work, describe_work
 from tokenmill.storage.beneath import open_unless_link
 
-__all__: list[str] = []
-
 _MARKER_BYTES = 1 << 14
 """Size of the shared memory that describes the child's current document."""
 _GRACE_SECONDS = 2.0

@@ -11,8 +11,6 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.jobs.job import Job, Task
 
-__all__: list[str] = []
-
 COMPILING_MESSAGE = "compiling kernels, once for this machine"
 _SECTION_BY_ROLE = {
     **dict.fromkeys(

@@ -28,19 +28,6 @@ from tokenmill.run_folder.jobs.job import Recipe, Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.sharing import user_name
 
-__all__ = [
-    "BlockingExecutor",
-    "Executor",
-    "Launch",
-    "Obstacle",
-    "check_recorded",
-    "is_queued",
-    "launches_of",
-    "new_token",
-    "record_intent",
-    "task_command",
-]
-
 # Marker files in the folder of a launch.
 START_NOTE = "allocation.out"
 """File whose presence shows that the launch's shared allocation has started."""

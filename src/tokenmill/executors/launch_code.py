@@ -11,8 +11,6 @@ from tokenmill.moved import current_name
 from tokenmill.run_folder.changes import record_modules
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__ = ["LaunchCode"]
-
 
 class LaunchCode:
     """Finds the code snapshot of a launch, or in a dry run the snapshot that would be made.

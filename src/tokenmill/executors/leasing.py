@@ -23,8 +23,6 @@ from tokenmill.run_folder.leases import HeldShard, Observer, straggler_seconds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.folding import folds_early
 
-__all__: list[str] = []
-
 MAX_LEASE_CONFLICTS = 8
 """Consecutive lease conflicts after which a task lists the leases again."""
 MAX_PLANNERS = 8

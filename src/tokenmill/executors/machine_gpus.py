@@ -30,16 +30,6 @@ from tokenmill.executors.task_process import VISIBLE_GPUS
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = [
-    "GpuIds",
-    "GpuPool",
-    "gpus_of",
-    "share",
-    "visible_gpus",
-    "warn_of_shortage",
-    "were_gpus_given",
-]
-
 CORES_PER_GPU = 4
 """CPU cores per GPU. With fewer, Python, autograd's thread and NCCL's polling threads compete for cores."""
 GpuIds = tuple[str, ...]

@@ -17,8 +17,6 @@ from multiprocessing.process import BaseProcess
 from tokenmill.base.child_python import SAFE_PATH_FLAG
 from tokenmill.base.internals import require_internal
 
-__all__ = ["start_process", "without_main_module"]
-
 _is_hidden = ContextVar("is_main_module_hidden", default=False)
 _lock = threading.Lock()
 

@@ -17,8 +17,6 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.launch import Executor
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__ = ["RunCheck", "RunRequest"]
-
 CLUSTER_LIMIT_TAG: Final = "cluster_limit"
 """Tag of the refusal of jobs that can never start, which a plan lists as ``RunCheck.limit_stops``."""
 DEADLOCK_TAG: Final = "deadlock"

@@ -22,8 +22,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting.telemetry import Number
 
-__all__ = ["JobStatus", "State", "job_status", "missing_log_hint"]
-
 BEING_CANCELLED = "it is being cancelled: its tasks have not stopped yet"
 State = Literal["waiting", "planned", "running", "complete", "failed", "cancelled", "stopped"]
 _MAX_SHOWN_REASONS = 3

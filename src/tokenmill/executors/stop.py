@@ -16,8 +16,6 @@ from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.base.quantities import parse_duration
 
-__all__ = ["Stop"]
-
 TIME_MIN_JSON = "time_min.json"
 """File that marks a launch to which SLURM may grant less time than requested (``--time-min``)."""
 _QUERY_SECONDS = 20.0

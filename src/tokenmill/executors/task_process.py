@@ -32,8 +32,6 @@ from tokenmill.run_folder.secrets.declared import run_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 from tokenmill.storage.beneath import open_unless_link
 
-__all__: list[str] = []
-
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 _PARENT_POLL_SECONDS = 0.5
 _YOUNG_OBJECTS = 10_000

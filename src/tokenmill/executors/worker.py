@@ -47,8 +47,6 @@ from tokenmill.run_folder.files.versions import check_code, read_driver_version
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["EXIT_DONE", "EXIT_FAILED", "EXIT_STOPPED", "work"]
-
 EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_STOPPED = 85

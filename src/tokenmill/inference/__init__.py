@@ -16,7 +16,8 @@
 These modules are jobs, each with an entry function ``run``: batch.job, writing (implemented in
 continuations), quantization.gptq and speculative.medusa_training.
 
->>> from tokenmill.inference.engine import Engine, EngineConfig
+>>> from tokenmill.inference.configs import EngineConfig
+>>> from tokenmill.inference.engine import Engine
 >>> from tokenmill.inference.requests import ScoreRequest
 >>> from tokenmill.models.presets import preset
 >>> from tokenmill.models.transformer import Transformer
@@ -26,5 +27,3 @@ continuations), quantization.gptq and speculative.medusa_training.
 >>> likely.logprob > unlikely.logprob
 True
 """
-
-__all__: list[str] = []

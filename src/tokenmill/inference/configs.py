@@ -15,8 +15,6 @@ from tokenmill.executors.planning.shrinking import NUM_SMOKE_NEW_TOKENS, SkipSmo
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.parallel.parts import shrink_count
 
-__all__ = ["EndpointConfig", "EngineConfig", "GenerateConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class EngineConfig:

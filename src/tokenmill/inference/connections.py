@@ -11,8 +11,6 @@ from urllib.parse import urlsplit
 from tokenmill.storage.network.proxies import is_this_machine
 from tokenmill.storage.network.transport import HttpRoute
 
-__all__ = ["ConnectionPool"]
-
 _CONNECT_SECONDS = 30.0
 
 

@@ -9,17 +9,16 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import GenerateConfig
-from tokenmill.inference.engine import load_engine, task_engine, threads
+from tokenmill.inference.engine import load_engine, task_engine
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.detokenise import cut_at, new_text, stop_condition
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults, warn_of_missing_tools
+from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import Conversation, prompt_ids
-
-__all__: list[str] = []
 
 
 def write(config: GenerateConfig, task: Task) -> None:

@@ -51,22 +51,11 @@ from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import Group, World
-from tokenmill.parallel.devices import threads
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "DTYPES",
-    "Engine",
-    "EngineConfig",
-    "Score",
-    "check_engine",
-    "load_engine",
-    "resolve_engine",
-    "task_engine",
-    "threads",
-]
+__all__ = ["Score"]
 
 DTYPES = devices.DTYPES
 _UNKNOWN_SEQ_LEN = 2048

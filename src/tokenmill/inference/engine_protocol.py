@@ -11,8 +11,6 @@ from tokenmill.inference.requests import Ids
 from tokenmill.inference.stage import Stage
 from tokenmill.models.transformer import Transformer
 
-__all__ = ["EngineLike"]
-
 
 class EngineLike(Protocol):
     """A model on its device, with the attributes of ``Engine``."""

@@ -26,7 +26,7 @@ from tokenmill.inference.engine import DTYPES, Engine, check_buffers, resolve_en
 from tokenmill.inference.generation.cpu_coverage import find_refused_option
 from tokenmill.inference.memory_check import check_memory
 from tokenmill.inference.quick_start import ModelEntries, StartOptions
-from tokenmill.inference.resolving import ResolvedModel, folder_of, resolve_model, tokenizer_of
+from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.inference.stored_weights import (
     build_empty_model,
     checkpoint_tensors,
@@ -54,8 +54,6 @@ from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["LoadedModel", "checkpoint_engine", "folder_of", "load_model", "lone_world", "tokenizer_of"]
 
 _DEFAULT_START = StartOptions()
 

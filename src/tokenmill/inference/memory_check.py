@@ -17,8 +17,6 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _BITS = {"float64": 64, "float32": 32, "bfloat16": 16, "int8": 8.5, "int6": 6.5, "int4": 5, "nf4": 4.5}
 """Bits per weight in each format, including the weight's share of its block's scales."""
 _SMALLER_FORMATS = (

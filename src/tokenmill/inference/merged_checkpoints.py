@@ -24,8 +24,6 @@ from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
 from tokenmill.run_folder.ledger import JobFolder, input_files
 
-__all__: list[str] = []
-
 _PREFIX = "merged-"
 _FACTOR = re.compile(r"model\..*\.lora_[ab]")
 _SHARD_BYTES = 2_000_000_000

@@ -25,17 +25,9 @@ from torch import Tensor
 
 from tokenmill.inference.requests import ROW_MULTIPLE, SHORT_ROW, ScoreRow
 from tokenmill.inference.uploads import upload
-from tokenmill.kernels.attention import (
-    Mask,
-    ScoreOptions,
-    attention,
-    attention_with_lse,
-    packed_sequences,
-    with_sinks,
-)
+from tokenmill.kernels.attention import ScoreOptions, attention, attention_with_lse, with_sinks
+from tokenmill.kernels.attention_masks import Mask, packed_sequences
 from tokenmill.kernels.cpu.one_thread import numba_kernels, rows_of
-
-__all__: list[str] = []
 
 _MAX_QUERIES = 48
 """Maximum queries of one row in an attention block.

@@ -20,8 +20,6 @@ from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.run_folder.files.paths import has_manifest, parse_job_path
 from tokenmill.run_folder.listing.options import split_options
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class PinnedModel:

@@ -16,8 +16,6 @@ from tokenmill.inference.gpu.attention import paged_pass
 from tokenmill.inference.stage import Stage
 from tokenmill.inference.uploads import upload
 
-__all__ = ["PagedPrefix"]
-
 
 class PagedPrefix:
     """The KV cache of one sequence of at most ``max_len`` tokens, filled by chunked prefill.

@@ -18,8 +18,6 @@ from tokenmill.inference.quantization.quantised import QuantisedEmbedding, Quant
 from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight
 from tokenmill.models.transformer import Transformer
 
-__all__: list[str] = []
-
 _WEIGHTS_CODE = ("models", "kernels", "inference")
 """The packages whose code computes the cached weights. A change in them invalidates the cache."""
 

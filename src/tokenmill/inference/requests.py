@@ -19,19 +19,6 @@ from dataclasses import dataclass, replace
 
 from tokenmill.errors import InputError
 
-__all__ = [
-    "ROW_MULTIPLE",
-    "SHORT_ROW",
-    "Ids",
-    "ScoreRequest",
-    "ScoreRow",
-    "batches",
-    "by_prefix",
-    "packs",
-    "plan",
-    "row_length",
-]
-
 Ids = tuple[int, ...]
 
 ROW_MULTIPLE = 16

@@ -60,8 +60,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TOKENIZER_NAME, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _CONFIG_NAME = "config.json"
 _RUN = re.compile(r"(.+)/(?:jobs|latest)/[\w-]+/.+")
 """Matches a path inside a job folder of a run. The group is the run folder."""

@@ -40,8 +40,6 @@ from tokenmill.parallel.collectives import (
 )
 from tokenmill.parallel.parts import vocabulary_part
 
-__all__ = ["Stage", "TargetScores"]
-
 _CACHED_VALUES = 1 << 18
 """Number of logits that are reduced at a time on a CPU, so that they fit into its cache."""
 

@@ -16,19 +16,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.errors import FormatError
 from tokenmill.inference.quantization.bfloat16_layers import Bfloat16Embedding, Bfloat16Linear
 from tokenmill.inference.quantization.quantised import (
     QuantisedEmbedding,
     QuantisedLinear,
-    check_quantisable,
     head_kind,
     quantise_layers,
 )
-from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.kernels.cpu.panels import PanelWeight
-from tokenmill.kernels.packed_products import BLOCK
+from tokenmill.kernels.sizes import BLOCK
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
+from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.parameters import check_finite, exact_names, fill_buffers, placements, set_dtype
@@ -39,15 +39,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Chunk, Shape
 from tokenmill.parallel.pipeline_parallel import chunks_of_rank
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
-
-__all__ = [
-    "StoredTensors",
-    "checkpoint_tensors",
-    "load_part",
-    "packed_gguf_model",
-    "quantised_model",
-    "whole_tensors",
-]
 
 BoxReader = Callable[[Shape, Shape], Tensor]
 """A function that reads the slice of a tensor with the given offset and shape."""

@@ -27,8 +27,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 if TYPE_CHECKING:
     from tokenmill.inference.resolving import ResolvedModel
 
-__all__: list[str] = []
-
 
 def read_defaults(tuning: Tuning, tokenizer: Tokenizer | None = None) -> PromptDefaults:
     """Return the system prompt, the template options and the columns that a model was trained with.

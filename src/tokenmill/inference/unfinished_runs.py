@@ -24,8 +24,6 @@ from tokenmill.run_folder.reading import (
     skip_if_damaged,
 )
 
-__all__: list[str] = []
-
 _CONVERSIONS = ("import", "new_tokens")
 """Roles of the jobs that only prepare a model for training."""
 

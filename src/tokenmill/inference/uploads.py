@@ -12,8 +12,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-__all__ = ["staged", "upload", "upload_array"]
-
 
 def upload(
     parts: Sequence[Sequence[int] | npt.NDArray[np.int64]], device: torch.device

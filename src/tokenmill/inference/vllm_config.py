@@ -12,8 +12,6 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["CHECKED_VERSION", "MIN_TEMPERATURE", "VllmConfig", "check_model"]
-
 CHECKED_VERSION = "0.36.0"
 """The vLLM release whose source code our requests and command line were checked against."""
 MIN_TEMPERATURE = 0.01

@@ -42,8 +42,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage.temporary import temporary_folder
 
-__all__ = ["SampledTokens", "TokenRequest", "VllmServer"]
-
 _FILE_BYTES = 1_000_000_000
 """Size of each exported weight file. The task holds a few copies of one file in memory."""
 _MODEL_NAME = "policy"

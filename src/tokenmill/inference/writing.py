@@ -11,8 +11,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 
-__all__ = ["run"]
-
 
 @role("generation")
 @checker(check_model_inputs)

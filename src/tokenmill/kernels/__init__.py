@@ -20,8 +20,6 @@ installed, single-threaded inference and training on a CPU use Numba kernels for
 1.0
 """
 
-__all__ = ["DELTA_CHUNK", "SSD_CHUNK"]
-
 SSD_CHUNK = 64
 """Chunk length of Mamba-2's scan. It is defined here so that memory estimates need not import torch."""
 DELTA_CHUNK = 64

@@ -23,8 +23,6 @@ from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__ = ["AdamWConstants", "Tensors", "Update", "choose_update", "update_reference", "update_together"]
-
 # The private torch operators that this module needs: foreach operations, and the fused kernel's signature.
 _FOREACH = ("mul_", "lerp_", "addcmul_", "sqrt", "add_", "addcdiv_")
 _FUSED_ARGUMENTS = (

@@ -30,14 +30,7 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from tokenmill.base.internals import has_internal
-from tokenmill.kernels.attention_cuda import (
-    can_compile_attention,
-    efficient_attention,
-    has_efficient,
-    has_flash,
-    torch_flash_backward,
-    torch_flash_forward,
-)
+from tokenmill.kernels.attention_cuda import can_compile_attention, has_efficient, has_flash
 from tokenmill.kernels.attention_masks import (
     Mask,
     PackedSequences,
@@ -46,38 +39,19 @@ from tokenmill.kernels.attention_masks import (
     as_spans,
     causal_mask,
     document_spans,
-    length_spans,
-    packed_sequences,
 )
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads, soft_capped, tiled_backward, tiled_forward
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.training_ops import short_attention, suits_short_attention
 from tokenmill.kernels.flash import flash_attention, flash_backward, flash_forward, max_head_dim
 from tokenmill.kernels.jit import apply, use_triton
+from tokenmill.kernels.libraries.attention_operators import (
+    efficient_attention,
+    torch_flash_backward,
+    torch_flash_forward,
+)
 
-__all__ = [
-    "Mask",
-    "PackedSequences",
-    "ScoreOptions",
-    "SlidingWindow",
-    "Spans",
-    "attention",
-    "attention_backward",
-    "attention_by_hand",
-    "attention_fused",
-    "attention_reference",
-    "attention_triton",
-    "attention_with_lse",
-    "attention_with_options",
-    "causal_mask",
-    "document_spans",
-    "length_spans",
-    "packed_sequences",
-    "sinks_gradient",
-    "soft_capped",
-    "soft_capped_backward",
-    "with_sinks",
-]
+__all__ = ["document_spans"]
 
 _MAX_KEYS = 1024  # longest sequence for attention_by_hand, which keeps all attention weights
 

@@ -21,14 +21,7 @@ from tokenmill.base.internals import has_internal
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple
 from tokenmill.kernels.libraries.attention_forms import AttentionForm, AttentionResult, find_form, passes_form
-from tokenmill.kernels.libraries.attention_operators import (
-    efficient_attention,
-    torch_flash_backward,
-    torch_flash_forward,
-)
 from tokenmill.kernels.libraries.flash_versions import choose_flash
-
-__all__ = ["efficient_attention", "has_efficient", "has_flash", "torch_flash_backward", "torch_flash_forward"]
 
 _MAX_GRID = 65_535
 """CUDA's limit on the second and third dims of a launch grid, which limits the batch size."""

@@ -22,18 +22,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-__all__ = [
-    "Mask",
-    "PackedSequences",
-    "SlidingWindow",
-    "Spans",
-    "as_spans",
-    "causal_mask",
-    "document_spans",
-    "length_spans",
-    "packed_sequences",
-]
-
 
 class Spans(NamedTuple):
     """The contiguous range of keys that each query attends to. Neither bound decreases along a sequence."""

@@ -9,8 +9,6 @@ from torch import Tensor
 
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, power_of_two, tl
 
-__all__ = ["merge_attention"]
-
 _QUERIES = 16  # queries per Triton program
 
 

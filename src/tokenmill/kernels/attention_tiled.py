@@ -14,8 +14,6 @@ from torch import Tensor
 
 from tokenmill.kernels.attention_masks import Mask, Spans, as_spans
 
-__all__ = ["repeat_heads", "soft_capped", "tiled_backward", "tiled_forward"]
-
 MAX_SCORES = 1 << 25
 """Maximum number of attention scores in a tile. A tile always holds at least one query."""
 

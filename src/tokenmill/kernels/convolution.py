@@ -19,8 +19,6 @@ from torch.nn import functional
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_triton
 
-__all__ = ["causal_convolution", "causal_convolution_reference"]
-
 # Size of the tile that one Triton program computes.
 _ROWS = 64
 _COLUMNS = 64

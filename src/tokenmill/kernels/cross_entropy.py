@@ -25,8 +25,6 @@ from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 from tokenmill.kernels.matmuls.wide import add_matmul
 
-__all__ = ["IGNORED", "VocabularyRows", "cross_entropy", "cross_entropy_fused", "cross_entropy_reference"]
-
 IGNORED = -100
 """Label of a position that is excluded from the loss."""
 ROW_PADDING = 16

@@ -33,8 +33,6 @@ from torch import Tensor
 
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned
 
-__all__: list[str] = []
-
 Span = tuple[Tensor, Tensor]
 Triple = tuple[Tensor, Tensor, Tensor]
 

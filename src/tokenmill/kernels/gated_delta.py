@@ -35,8 +35,6 @@ from tokenmill.kernels.libraries.fla_library import (
     with_resets,
 )
 
-__all__ = ["gated_delta", "gated_delta_checks", "gated_delta_chunked", "gated_delta_reference"]
-
 UNIT_EPS = 1e-6
 """Epsilon that is added to the squared norm of queries and keys, as in flash-linear-attention."""
 

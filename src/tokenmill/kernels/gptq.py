@@ -12,8 +12,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-__all__ = ["Rounded", "gptq", "nearest"]
-
 _COLUMNS = 128
 """Number of columns whose errors are propagated to the later columns in one batched update."""
 _MIN_SCALE = 2.0**-14

@@ -22,8 +22,6 @@ from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, power_of_two, tl, tuned, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__ = ["grouped_mm", "grouped_mm_checks", "grouped_mm_reference"]
-
 _CONFIGS = (
     {"BLOCK_M": 32, "BLOCK_N": 32, "BLOCK_K": 32, "num_warps": 4, "num_stages": 2},
     {"BLOCK_M": 64, "BLOCK_N": 128, "BLOCK_K": 64, "num_warps": 4, "num_stages": 3},

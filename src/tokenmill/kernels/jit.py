@@ -42,17 +42,6 @@ else:
             constexpr = tl.constexpr
             Value = tl.tensor
 
-__all__ = [
-    "apply",
-    "divide_up",
-    "power_of_two",
-    "reporting_compilations",
-    "set_triton",
-    "triton_kernels",
-    "triton_obstacle",
-    "use_triton",
-]
-
 
 _MIN_CAPABILITY = (8, 0)
 

@@ -22,8 +22,6 @@ from tokenmill.kernels.jit import apply
 from tokenmill.kernels.matmuls.wide import add_matmul
 from tokenmill.kernels.sizes import CHUNK_VALUES
 
-__all__ = ["CHUNK_VALUES", "log_probabilities"]
-
 
 def log_probabilities(
     hidden: Tensor,

@@ -30,8 +30,6 @@ from tokenmill.kernels.jit import (
     use_triton,
 )
 
-__all__ = ["add_rms_norm", "add_rms_norm_reference", "rms_norm", "rms_norm_reference"]
-
 MIN_TORCH_WIDTH = 2048
 """Narrowest rows for which torch's GPU kernel is preferred to the Triton kernel.
 

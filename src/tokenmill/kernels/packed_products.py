@@ -29,8 +29,6 @@ from tokenmill.kernels.jit import divide_up, use_triton
 from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
 from tokenmill.kernels.sizes import BLOCK
 
-__all__ = ["BLOCK", "KINDS", "NF4", "PackedWeight", "nf4_places", "pack", "product", "unpacked"]
-
 KINDS = ("int8", "int4", "nf4")
 NF4 = (
     *(-1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453),

@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.kernels.jit import Value, constexpr, jit, tl
 
-__all__ = ["matmul_kernel", "matmul_tiles", "unpack_kernel", "vector_kernel"]
-
 _TILES = (
     # inputs, rows, blocks, warps, stages
     (16, 32, 4, 4, 3),

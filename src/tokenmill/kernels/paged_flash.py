@@ -24,20 +24,11 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from tokenmill.kernels.attention import ScoreOptions, soft_capped
+from tokenmill.kernels.attention import ScoreOptions
+from tokenmill.kernels.attention_tiled import soft_capped
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.flash import _tanh
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, power_of_two, tl, use_triton
-
-__all__ = [
-    "EXTRA_PARTS",
-    "PageTable",
-    "count_parts",
-    "max_parts",
-    "paged_attention",
-    "paged_attention_reference",
-    "paged_attention_triton",
-]
 
 Ints = npt.NDArray[np.int64]
 

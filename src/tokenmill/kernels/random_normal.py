@@ -14,8 +14,6 @@ import math
 import torch
 from torch import Tensor
 
-__all__ = ["fill_normal"]
-
 _BITS = 16  # random bits per value, which index a table of quantiles
 _BOUND = 3.0
 """Bound at which the distribution is truncated, in standard deviations."""

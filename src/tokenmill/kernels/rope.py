@@ -29,15 +29,6 @@ from tokenmill.kernels.jit import (
     use_triton,
 )
 
-__all__ = [
-    "apply_rope",
-    "apply_rope_reference",
-    "rope_frequencies",
-    "rope_tables",
-    "rotate_heads",
-    "tables_of",
-]
-
 
 def rope_frequencies(head_dim: int, theta: float, dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return the frequencies θ^(-2i / D) as [D / 2], in radians per position for each pair of dims.

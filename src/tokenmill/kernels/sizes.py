@@ -3,8 +3,6 @@
 They are in their own module because the estimates must not import torch.
 """
 
-__all__: list[str] = []
-
 CHUNK_VALUES = {"cpu": 1 << 25, "cuda": 1 << 28}
 """Logits per chunk in ``log_probabilities``, by device type: 128 MiB and 1 GiB in float32."""
 BLOCK = 64

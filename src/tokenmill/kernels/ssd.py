@@ -40,8 +40,6 @@ from tokenmill.kernels.libraries.fla_library import (
     with_resets,
 )
 
-__all__ = ["add_skip", "ssd", "ssd_checks", "ssd_decay", "ssd_reference"]
-
 CHUNK = SSD_CHUNK
 """Positions per chunk. Longer chunks mean more work within chunks, and less between them."""
 

@@ -20,8 +20,6 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.cpu.one_thread import find_training_kernels, numba_kernels, read_rows, rows_of
 from tokenmill.kernels.jit import Value, apply, constexpr, divide_up, jit, tl, use_manual_backward, use_triton
 
-__all__ = ["scaled_swiglu", "swiglu", "swiglu_reference"]
-
 _BLOCK = 1024  # values that a Triton program loads at once
 
 

@@ -15,5 +15,3 @@ If an item fails, its shard saves the other results and then fails. So ``status`
 the processes of a script that must get it. ``launcher_hook`` keeps torchrun from killing workers while they
 save.
 """
-
-__all__: list[str] = []

@@ -25,8 +25,6 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.mapping.calls import ChildSetup
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 FORMAT = 1
 _OFFSET_BYTES = 8
 

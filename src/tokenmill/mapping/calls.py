@@ -39,8 +39,6 @@ from tokenmill.mapping.records import Codec, ItemRecord, RecordKind, failure_rec
 from tokenmill.mapping.signals import SignalWatch
 from tokenmill.mapping.submitit.items import ItemJobs
 
-__all__: list[str] = []
-
 _MAX_MESSAGE_CHARACTERS = 300
 
 

@@ -26,8 +26,6 @@ from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.mapping.shell_process import run_script
 from tokenmill.mapping.signals import describe_exit
 
-__all__: list[str] = []
-
 WORD_MARK = re.compile(r"\{(TOKENMILL_WORD_\d+)\}")
 """Matches the marker that takes the place of a placeholder in ``ShellCommand.other_words``."""
 _MAX_INLINE_BYTES = 1 << 15  # more stdout goes to a file, since a whole batch's results are held in memory

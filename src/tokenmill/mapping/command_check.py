@@ -28,8 +28,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.mapping.launchers import find_launched_script, is_launcher
 from tokenmill.mapping.shell_code import SimpleCommand, split_commands
 
-__all__: list[str] = []
-
 _SHELLS = ("bash", "sh", "zsh")
 _PYTHON = re.compile(r"python(3[\d.]*)?")
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*\+?=")

@@ -21,8 +21,6 @@ from tokenmill.mapping.command import WORD_MARK, ShellCommand
 from tokenmill.mapping.placeholders import CommandTemplate
 from tokenmill.run_folder.secrets import secret_values
 
-__all__: list[str] = []
-
 NODE_VARIABLE = re.compile(
     r"(SLURMD?|TOKENMILL|OMPI|PMIX?|XDG)_.*|.*_(VISIBLE_DEVICES|NUM_THREADS)|"
     r"(PYTHON|LD_LIBRARY_)?PATH|TMPDIR|HOSTNAME|(OLD)?PWD|SHLVL|_"

@@ -23,8 +23,6 @@ from tokenmill.storage.fingerprints import (
     list_folder,
 )
 
-__all__: list[str] = []
-
 NODE_FOLDERS = ("/usr/", "/bin/", "/sbin/", "/etc/", "/opt/", "/sys/")
 """Folders whose files may differ from node to node, and so are left to ``unwatched_data``."""
 _MAX_PROBES = 100

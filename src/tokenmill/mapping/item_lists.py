@@ -13,8 +13,6 @@ from collections.abc import Callable, Sequence
 from tokenmill import storage
 from tokenmill.errors import ConfigError, FormatError
 
-__all__: list[str] = []
-
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 
 

@@ -28,8 +28,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports
 from tokenmill.run_folder.ledger import open_job_folder
 
-__all__: list[str] = []
-
 SAVE_SECONDS = 30.0  # interval at which the outcomes so far are saved
 KILL_WAIT_SECONDS = 60.0
 """Time to wait for the scheduler's SIGKILL: twice SLURM's default delay after SIGTERM."""

@@ -31,8 +31,6 @@ from importlib.util import module_from_spec
 from types import FrameType
 from typing import Any
 
-__all__: list[str] = []
-
 TORCHRUN_NAMES = ("torchrun", "torch.distributed.run", "torch.distributed.launch")
 ACCELERATE_NAMES = ("accelerate-launch", "accelerate.commands.launch")
 NOTICE_FILE = "notice"

@@ -13,8 +13,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.scripts import list_words
 from tokenmill.mapping.launcher_hook import ACCELERATE_NAMES, TORCHRUN_NAMES
 
-__all__: list[str] = []
-
 TORCHRUN = "torchrun"
 ACCELERATE = "accelerate launch"
 _MODULE_OPTIONS = {"-m", "--module"}

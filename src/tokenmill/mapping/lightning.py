@@ -12,8 +12,6 @@ from tokenmill.base.environment import variable
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _IMPORT = re.compile(
     rb"^[ \t]*(from|import([ \t]+[\w. ]+,)*)[ \t]+(lightning|pytorch_lightning|lightning_fabric)\b",
     re.MULTILINE,

@@ -7,8 +7,6 @@ commands that run for more than ``DELAY_SECONDS``, and only at about the rate th
 import sys
 import time
 
-__all__: list[str] = []
-
 DELAY_SECONDS = 2.0
 # The rate limit: a command may log this many bytes at once, and earns more for each second that it runs.
 _MAX_BURST_BYTES = 1 << 16

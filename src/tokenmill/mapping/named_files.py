@@ -19,8 +19,6 @@ from typing import Any
 
 from tokenmill.mapping.item_files import is_system_file
 
-__all__: list[str] = []
-
 _MAX_MEMBERS = 100
 """A larger container holds data, such as a vocabulary, and is not searched."""
 _MAX_VALUES = 5000

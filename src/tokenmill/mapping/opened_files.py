@@ -14,8 +14,6 @@ from typing import Any
 
 from tokenmill.mapping.item_files import NODE_FOLDERS, FileVersion, is_system_file
 
-__all__: list[str] = []
-
 _MAX_FILES = 10_000
 _MAX_CHECKSUMS = 100
 """The limits for one item. The second keeps an item from reading a whole data set twice."""

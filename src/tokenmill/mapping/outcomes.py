@@ -15,8 +15,6 @@ from tokenmill.errors import FormatError, ItemError
 from tokenmill.mapping.records import ItemRecord, RecordKind, take_records
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _MAGIC = b"TMMAP\x00\x00\x01"
 _CHECKSUM_BYTES = 32
 _SAVED = "progress/mapped"

@@ -17,8 +17,6 @@ from dataclasses import dataclass
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 # The item's number {#}, or an optional list number followed by one of: nothing, ".", "/", "//", "/.".
 _SUPPORTED = r"\{(?:#|(?P<list>-?\d+)?(?P<part>|\.|/|//|/\.))\}"
 _UNSUPPORTED = (

@@ -23,8 +23,6 @@ from tokenmill.mapping.calls import ChildSetup
 from tokenmill.mapping.records import ItemRecord, RecordKind, take_records
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 0.2
 _GATHER_SECONDS = 0.001  # lets tiny results accumulate, since waking for each would cost more than the item
 _EXIT_SECONDS = 2.0  # time that an idle child gets to exit by itself

@@ -32,8 +32,6 @@ from tokenmill.mapping.launcher_hook import LAUNCHER_PREFIX, NOTICE_FILE, STOPPI
 from tokenmill.mapping.shell_process import ShellProcess
 from tokenmill.mapping.witness import find_witness
 
-__all__: list[str] = []
-
 _IDLE_SECONDS = 2.0
 """Time that a launcher gets after its workers have ended, to print their last output and exit."""
 _LOADER_NAME = "pt_data_worker"

@@ -19,8 +19,6 @@ from tokenmill.executors.gangs.roll_call import START_SECONDS, list_nodes_of_ran
 from tokenmill.parallel.addresses import find_routes, list_addresses
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 _LOOPBACK = "127.0.0.1"
 _PORTS = range(20_000, 29_000)
 """Candidates for MASTER_PORT: below torchrun's defaults, and below Linux's ephemeral ports."""

@@ -15,8 +15,6 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-__all__: list[str] = []
-
 _HEADER = struct.Struct("<BIQ")  # a record's kind, position and data length
 _PROTOCOL = 5
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})

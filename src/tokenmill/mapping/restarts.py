@@ -20,8 +20,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.reading import list_sibling_folders
 
-__all__: list[str] = []
-
 RESTART_COUNT = "TOKENMILL_RESTART_COUNT"
 """The variable that tells a script how often it was started before.
 

@@ -24,8 +24,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, list_job_folders, skip_if_damaged
 
-__all__: list[str] = []
-
 UNWANTED = -1  # the index of a stored item that the current call does not contain
 _Outcome = ItemRecord | TokenmillError | None
 """An item's stored result or failure, the error that keeps its file from being read, or None."""

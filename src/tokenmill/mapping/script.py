@@ -56,8 +56,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 
-__all__: list[str] = []
-
 EXIT_CODE_KEY = "command_exit_code"
 """Key under which the rank that failed first records its command's exit code, as a shell reports it."""
 STOPPED_EXIT_CODE_KEY = "stopped_return_code"

@@ -13,8 +13,6 @@ from tokenmill.executors.frozen.scripts import find_named_files
 from tokenmill.run_folder.changes import describe_changes, read_last_modules
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 
 def check_named_configs(folder: JobFolder, command: Sequence[str], working_dir: str) -> None:
     """Raise InputChangedError if a config or a shell script of the command differs from the submitted one."""

@@ -20,8 +20,6 @@ from tokenmill.mapping.unwatched_data import list_changed_paths
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.fingerprints import has_few_files, list_folder
 
-__all__: list[str] = []
-
 _FILE = "named_data.json"
 _PATHS_FILE = "named_paths.json"
 """Holds all named paths, the period in which the command ran, and the inputs that changed in that period."""

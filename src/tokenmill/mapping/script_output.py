@@ -14,8 +14,6 @@ from tokenmill.run_folder.files.logs import RunLog
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage.beneath import open_unless_link
 
-__all__: list[str] = []
-
 _MAX_LINE_BYTES = 1 << 20
 _TAIL_CHARACTERS = 2000
 _MAX_STATUS_CHARACTERS = 200

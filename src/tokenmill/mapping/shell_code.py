@@ -8,8 +8,6 @@ import re
 import shlex
 from dataclasses import dataclass
 
-__all__: list[str] = []
-
 _TOKEN = re.compile(
     r"""
     (?P<skipped> [ \t]+ | \\\n | \#[^\n]* )

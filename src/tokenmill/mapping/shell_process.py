@@ -18,8 +18,6 @@ from typing import Any
 from tokenmill.base import system
 from tokenmill.mapping.signals import handling_signals
 
-__all__: list[str] = []
-
 _GUARD = (
     "trap '' TERM USR1 INT HUP; read id || exit; read finished || "
     '{ kill -KILL -"$id"; pkill -KILL -s "$id"; } 2>/dev/null'

@@ -19,8 +19,6 @@ from typing import TypeVar
 from tokenmill.base.environment import variable
 from tokenmill.base.system import is_main_thread
 
-__all__: list[str] = []
-
 _STOPPING = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGUSR1})
 _MAX_BYTES = 1 << 16
 Started = TypeVar("Started")

@@ -28,8 +28,6 @@ from tokenmill.mapping.witness import find_witness
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import open_job_folder
 
-__all__: list[str] = []
-
 MAX_RESTARTS = 20
 """Default limit on the restarts of a user's code.
 

@@ -25,8 +25,6 @@ from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.fingerprints import MAX_HASHED_BYTES
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 _READ_VARIABLE = re.compile(rb"""\b(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
 
 

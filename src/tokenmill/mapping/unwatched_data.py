@@ -12,8 +12,6 @@ from pathlib import PurePath
 from tokenmill.mapping.item_files import NODE_FOLDERS, holds_any, is_system_file
 from tokenmill.storage.fingerprints import has_few_files, is_hidden, list_folder
 
-__all__: list[str] = []
-
 
 def list_changed_paths(paths: Iterable[str], periods: Sequence[Sequence[float]], run_url: str) -> list[str]:
     """Return the unwatched inputs among some paths that have changed since a result was computed.

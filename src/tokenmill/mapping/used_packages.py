@@ -13,8 +13,6 @@ from pathlib import Path
 from tokenmill.base.imports import list_imports, parse_nodes
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 
-__all__: list[str] = []
-
 _PACKAGE_NAME = re.compile(r"[\w.-]+")
 
 

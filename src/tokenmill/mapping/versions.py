@@ -12,8 +12,6 @@ from tokenmill import storage
 from tokenmill.mapping.batches import FORMAT
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 SHORT_DIGITS = 8
 """Number of a digest's digits that are shown in messages and in the name of a run."""
 _MAX_NAMED = 5

@@ -13,8 +13,6 @@ import signal
 from tokenmill.base import system
 from tokenmill.base.environment import variable
 
-__all__: list[str] = []
-
 _WATCHED = (signal.SIGUSR1, signal.SIGTERM)
 _started: list["SignalWitness"] = []
 

@@ -35,5 +35,3 @@ To add a model family:
 >>> tuple(hidden.shape), tuple(model.logits(hidden).shape)
 ((1, 3, 32), (1, 3, 300))
 """
-
-__all__: list[str] = []

@@ -27,8 +27,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, divide, equal_part, shared_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns
 
-__all__ = ["Attend", "Attention", "ForwardContext", "KVCache", "SharedKeys", "WithinDocuments"]
-
 Attend = Callable[..., Tensor]
 """An attention function, from queries [B, N, S, D] and keys and values [B, KVH, K, D] to [B, N, S, D].
 

@@ -9,8 +9,6 @@ from tokenmill.executors.references.adapter_names import find_base, is_adapter
 from tokenmill.executors.references.model_names import open_hub_model
 from tokenmill.models.stored import check_supported, find_model
 
-__all__ = ["fetch_model"]
-
 
 def fetch_model(url: str, place: str, *, is_dry_run: bool = False, implementation: str = "auto") -> str:
     """Download a model from the Hub, and return its local folder or GGUF file.

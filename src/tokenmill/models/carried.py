@@ -18,8 +18,6 @@ from typing import Any
 
 from tokenmill.run_folder.files.checkpoint_index import CARRIED_KEY, CARRIED_PREFIX, State
 
-__all__: list[str] = []
-
 PUBLISHED_PREFIX = f"{CARRIED_PREFIX}published."
 """Prefix of the carried tensors of a published model, which is followed by their name in its files."""
 TRAINED_PREFIX = f"{CARRIED_PREFIX}trained."

@@ -15,8 +15,6 @@ from typing import Any
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 
-__all__ = ["check_config", "check_quantisable"]
-
 _MAY_BE_ZERO = (
     "intermediate_size",
     "num_dense_layers",

@@ -25,17 +25,6 @@ from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = [
-    "REQUIRED_SIZES",
-    "changed_model",
-    "check_tensors",
-    "continued_model",
-    "describe_changes",
-    "is_model_pin",
-    "model_pins",
-    "refuse_state_of_weights",
-]
-
 REQUIRED_SIZES = frozenset(
     item.name for item in dataclasses.fields(TransformerConfig) if item.default is dataclasses.MISSING
 )

@@ -41,8 +41,6 @@ from tokenmill.models.recurrent import (
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, columns
 
-__all__ = ["GatedDeltaNet"]
-
 # Bounds of the initial time steps, the same as in Mamba-2.
 _MIN_DT = 1e-3
 _MAX_DT = 0.1

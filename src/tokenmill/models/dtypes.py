@@ -1,7 +1,5 @@
 """The names and element sizes of dtypes, for code that must not import torch, such as planning."""
 
-__all__ = ["Dtype", "bytes_of", "dtype_name", "exact_bytes"]
-
 Dtype = object
 """A dtype of torch, or its name."""
 _BYTES = {"bfloat16": 2, "float16": 2, "float32": 4, "float64": 8}

@@ -40,8 +40,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import equal_part, expert_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, enter, leave
 
-__all__ = ["Experts"]
-
 _GATE_SLOPE = 1.702
 """Slope of the sigmoid in the gate of gpt-oss, which approximates GELU."""
 

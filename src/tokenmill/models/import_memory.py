@@ -13,8 +13,6 @@ from tokenmill.models.gguf.file import GgufFile
 from tokenmill.models.stored import find_model, read_any_config, read_hf_config
 from tokenmill.storage import FileInfo
 
-__all__ = ["count_quantized_parameters", "estimate_import_bytes"]
-
 _PROCESS_BYTES = 1_000_000_000
 """Memory of the process itself: Python, torch and a tokenizer."""
 _VALUE_BYTES = 4

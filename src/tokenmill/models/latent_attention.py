@@ -24,8 +24,6 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import equal_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
-__all__ = ["LatentAttention"]
-
 _NORM_EPS = 1e-6
 """Epsilon of the latent norms, regardless of ``norm_eps``, as in DeepSeek-V3's code."""
 

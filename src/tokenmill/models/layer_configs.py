@@ -10,8 +10,6 @@ from typing import Literal
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 
-__all__ = ["ExpertsConfig", "LatentConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ExpertsConfig:

@@ -16,8 +16,6 @@ from collections.abc import Container
 import torch
 from torch import Tensor
 
-__all__: list[str] = []
-
 
 def find_factor_names(matrix: str, names: Container[str]) -> tuple[str, str] | None:
     """Return the names of a matrix's factors B and A, or None if ``names`` has no adapter for it.

@@ -49,8 +49,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import equal_part, group_part
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, enter
 
-__all__: list[str] = []
-
 
 class Mamba(nn.Module):
     """The Mamba-2 layer of one block, with this tensor parallel rank's groups of heads.

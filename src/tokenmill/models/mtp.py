@@ -23,8 +23,6 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import ColumnLinear, replicated
 
-__all__: list[str] = []
-
 
 class MTPLayer(nn.Module):
     """One depth of multi-token prediction.

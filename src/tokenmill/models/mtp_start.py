@@ -21,8 +21,6 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 
-__all__: list[str] = []
-
 
 def with_mtp_depth(checkpoint: Checkpoint, depth: int, *, seed: int) -> Checkpoint:
     """Return a view of a checkpoint whose model has ``depth`` MTP layers as parameters.

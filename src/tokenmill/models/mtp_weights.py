@@ -38,8 +38,6 @@ from tokenmill.models.huggingface.weight_files import RenamedWeights, WeightSour
 from tokenmill.models.parameters import check_finite
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _MTP_STATE = re.compile(r"(model|optimizer\.\w+)\.mtp\.")
 """Matches the names of a checkpoint's MTP parameters and of their optimizer state."""
 _Stored = tuple[str, tuple[TensorPart, ...]]

@@ -20,8 +20,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import replicated
 
-__all__: list[str] = []
-
 
 class RMSNorm(nn.Module):
     """RMSNorm. With ``adds_one``, it scales by 1 + weight, as in Gemma."""

@@ -24,19 +24,6 @@ from tokenmill.models.whole.kinds import TransformersModel
 from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.origins import Vocabulary, check_same, new_tokens_of, shards_at, tokenizer_at
 
-__all__ = [
-    "KnownModel",
-    "check_ids",
-    "check_import",
-    "check_model_inputs",
-    "config_at",
-    "grown_vocab_size",
-    "model_at",
-    "naming_job",
-    "positions_warning",
-    "token_inputs",
-]
-
 _TUNING_ROLES = ("sft", "dpo", "reinforcement")
 
 

@@ -21,14 +21,6 @@ from tokenmill.parallel.parts import (
     vocabulary_part,
 )
 
-__all__ = [
-    "OUTSIDE_WIDTH",
-    "ParameterShard",
-    "block_pieces",
-    "end_pieces",
-    "is_hidden_matrix",
-]
-
 OUTSIDE_WIDTH = (
     r"(^|\.)(embed|mtp_embed|positions|head|router|conv_[xbcqkv])\.weight$|\.shared\.score$|^other\."
 )

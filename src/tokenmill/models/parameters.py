@@ -28,18 +28,6 @@ from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
-__all__ = [
-    "Initialiser",
-    "ModelT",
-    "check_finite",
-    "draw_box",
-    "exact_names",
-    "fill_buffers",
-    "initialise",
-    "placements",
-    "set_dtype",
-]
-
 _WRITE_TO_RESIDUAL = (
     ".output.weight",  # of every mixer
     "mlp.down.weight",

@@ -28,8 +28,6 @@ from tokenmill.parallel.tensor_parallel import (
     replicated,
 )
 
-__all__ = ["PerLayerEmbedding", "PerLayerInput"]
-
 
 class PerLayerEmbedding(nn.Module):
     """Computes the per-layer inputs of all blocks. The embedding table is sharded by vocabulary."""

@@ -13,8 +13,6 @@ from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["PRESETS", "preset"]
-
 
 def _llama(
     hidden_size: int, num_layers: int, heads: tuple[int, int], intermediate_size: int

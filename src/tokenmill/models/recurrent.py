@@ -27,21 +27,6 @@ from tokenmill.parallel.context_parallel import join_parts
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import DimSlice, Shape
 
-__all__ = [
-    "CachedSequences",
-    "CausalConvolution",
-    "RecurrentState",
-    "StateCache",
-    "chunk_ids",
-    "chunk_resets",
-    "continue_sequences",
-    "draw_dt_bias",
-    "draw_log_rates",
-    "gather_chunks",
-    "local_chunks",
-    "split_heads",
-]
-
 RecurrentState = dict[str, Tensor]
 """A sequence's state in one layer: the scan's state and each convolution's last inputs, [B, …].
 

@@ -26,8 +26,6 @@ from torch.nn import functional
 from tokenmill.kernels.rope import rope_frequencies, tables_of
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["RopeTables", "all_tables", "rotary_frequencies", "rotary_magnitude", "rotary_tables"]
-
 RopeTables = tuple[Tensor, Tensor]
 """Cosines and sines, [B, 1, S, D] each."""
 

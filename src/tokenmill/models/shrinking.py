@@ -13,8 +13,6 @@ from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import shrink_count
 
-__all__: list[str] = []
-
 SIZE_OPTIONS = frozenset(
     {
         "hidden_size",

@@ -18,8 +18,6 @@ from tokenmill.models.attention import SharedKeys, head_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
 
-__all__ = ["StageBoundary"]
-
 
 class _Source(NamedTuple):
     """A block whose keys and values are reused by later blocks."""

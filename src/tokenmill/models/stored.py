@@ -38,18 +38,6 @@ from tokenmill.tokens.files import load_gguf_tokenizer, load_tokenizer
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "ModelSummary",
-    "QuantizationMethod",
-    "StoredModel",
-    "check_quantization_method",
-    "check_supported",
-    "find_model",
-    "load_own_tokenizer",
-    "read_hf_config",
-    "read_model",
-]
-
 UNTRAINED_TOKENS_NAME = "untrained_tokens.json"
 """The file in which an export lists the tokens that were added to its model, and not trained yet."""
 _CONFIG_NAME = "config.json"

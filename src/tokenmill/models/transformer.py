@@ -23,7 +23,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.kernels.attention import ScoreOptions, SlidingWindow, attention, causal_mask, soft_capped
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import SlidingWindow, causal_mask
+from tokenmill.kernels.attention_tiled import soft_capped
 from tokenmill.kernels.cpu.training_ops import gelu
 from tokenmill.kernels.cross_entropy import VocabularyRows, cross_entropy
 from tokenmill.kernels.swiglu import swiglu
@@ -62,8 +64,6 @@ from tokenmill.parallel.tensor_parallel import (
     with_key_group,
     with_sharing,
 )
-
-__all__ = ["BlockWrapper", "Transformer", "with_shared_parts"]
 
 _ACTIVATIONS: Mapping[str, Callable[[Tensor], Tensor]] = {
     "silu": functional.silu,

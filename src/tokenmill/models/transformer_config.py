@@ -25,8 +25,6 @@ from tokenmill.models.layers.protocol import Layer, Mixer, load_with_torch
 from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, TracedBlock, TransformersModel, WholeKind
 from tokenmill.parallel.parts import RankOf, equal_part, key_part, vocabulary_part
 
-__all__ = ["TransformerConfig", "check_tensor_parallel"]
-
 _NESTED = {
     "experts": ExpertsConfig,
     "mamba": MambaConfig,

@@ -17,8 +17,6 @@ from typing import Any
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.checkpoint_index import MERGE_KEY, ORIGIN_KEY, STORED_DTYPES, TUNING_KEY
 
-__all__: list[str] = []
-
 _STAGE_TYPES: dict[str, Any] = {
     "method": str,
     "data": list | tuple,

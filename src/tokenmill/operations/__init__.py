@@ -13,5 +13,3 @@ alerts, notify, prometheus               alerts, notifications and metrics
 planning/                                pilot runs, their predictions, and the time budget
 site_probe, site_gpus                    draft a site file for a cluster
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.logs import measure_log, read_log
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["follow", "outcome_of", "raw_job_id", "running_attempt", "shell_command", "slurm_task"]
-
 _POLL_SECONDS = 0.5
 _FIRST_BYTES = 4000
 """Number of bytes at the end of the existing log that are shown first."""

@@ -38,8 +38,6 @@ from tokenmill.run_folder.reading import (
     list_job_folders,
 )
 
-__all__ = ["cancel", "cancel_shard"]
-
 _WAIT_SECONDS = 30.0
 """Time to wait for tasks and the driver to end."""
 _POLL_SECONDS = 0.1

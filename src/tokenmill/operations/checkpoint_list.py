@@ -19,8 +19,6 @@ from tokenmill.run_folder.reading import folders_of, list_sibling_folders, skip_
 from tokenmill.run_folder.reporting.units import moment, size
 from tokenmill.run_folder.secrets.declared import build_redactor
 
-__all__: list[str] = []
-
 _MAX_VALUE_CHARACTERS = 80
 
 

@@ -9,8 +9,6 @@ from typing import Literal
 
 from tokenmill.executors.waiting.submissions import QueueAnswer
 
-__all__ = ["ControllerStatus", "controller_label", "find_controller"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ControllerStatus:

@@ -35,8 +35,6 @@ from tokenmill.run_folder.quota.folding import folded_heartbeats
 from tokenmill.run_folder.quota.journals import JournalReader
 from tokenmill.run_folder.reading import skip_if_damaged
 
-__all__ = ["Prices", "Usage", "record_prices", "total"]
-
 WASTED = ("error", "forgiven", "late", "lost")
 """Outcomes of attempts whose work is discarded."""
 _PRICES = "prices.json"

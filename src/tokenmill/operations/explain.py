@@ -30,8 +30,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_shard, folders_of, read_run
 from tokenmill.run_folder.reporting.units import duration, moment
 
-__all__ = ["Explanation", "explain", "explain_run"]
-
 _MAX_LISTED = 5
 """Maximum number of shards or jobs that an explanation lists in each group."""
 REASONS: Mapping[str, str] = {

@@ -17,8 +17,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["blocks_of", "list_content", "remaining_shares"]
-
 _MAX_REASONS = 8
 _CONTENT = re.compile(r"content/(\w+)/(?:kept|rejected/.*)")
 

@@ -53,8 +53,6 @@ from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import driver_of, folders_of
 from tokenmill.run_folder.removals import refuse_unfinished
 
-__all__ = ["Orphan", "gc", "totals"]
-
 _ENDED = {"error", "forgiven", "late", "stopped"}
 """Outcomes of attempts that will not commit any more."""
 _CHECKPOINTS = "progress/step-"

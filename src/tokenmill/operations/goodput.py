@@ -29,8 +29,6 @@ from tokenmill.run_folder.files.training_status import (
 )
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["PARTS", "Attempt", "AttemptHistory", "TrainingView", "summarize"]
-
 PARTS = {
     "steps": "productive steps",
     "queue": "queued or not running",

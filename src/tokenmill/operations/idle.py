@@ -12,8 +12,6 @@ from tokenmill.executors.launch import Executor, is_queued, launches_of
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of
 
-__all__: list[str] = []
-
 _SETTLE_SECONDS = 15.0
 """Time to wait for finished tasks, which leave the queue shortly after their last commit."""
 

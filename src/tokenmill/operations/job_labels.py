@@ -12,8 +12,6 @@ from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.reading import excused_jobs
 from tokenmill.run_folder.reporting.units import duration, rate
 
-__all__ = ["overall_state", "state_label", "state_of_run"]
-
 
 def shards_done(status: JobStatus) -> str:
     """Format a job's shard counts as ``done/total``, or ``-`` if the job is not planned yet."""

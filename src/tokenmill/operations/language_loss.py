@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _Z_SCORE = 1.96
 """The width of a 95% confidence interval, in standard deviations."""
 

@@ -15,8 +15,6 @@ from tokenmill.errors import InputError
 from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["language_warnings"]
-
 _MAX_OTHER_LANGUAGE_SHARE = 0.8
 """Share of non-English documents that may be dropped without a warning. In a crawl it is about half."""
 MAX_LOST_SHARE = 0.5

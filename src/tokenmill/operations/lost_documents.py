@@ -20,8 +20,6 @@ from tokenmill.run_folder.reading import read_run
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
 from tokenmill.storage.names import COMMAND_JSON
 
-__all__: list[str] = []
-
 _SIGNS_OF_LOSS = (
     "language/documents_in",
     "/rows_without/",

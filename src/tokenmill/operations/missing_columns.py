@@ -10,8 +10,6 @@ from tokenmill.errors import InputError
 from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 
 def refuse_missing_columns(report: Mapping[str, Any]) -> None:
     """Raise InputError if a condition names a column that all rows of a job lack.

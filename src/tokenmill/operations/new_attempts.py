@@ -16,8 +16,6 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.journals import JournalReader
 
-__all__: list[str] = []
-
 _FINAL_OUTCOMES = ("done", "late", "stopped")
 """Outcomes whose records are never rewritten, so that the line in the journal can be trusted."""
 

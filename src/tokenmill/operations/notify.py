@@ -40,8 +40,6 @@ from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import webhook_secrets
 from tokenmill.storage.retries import Backoff, read_retry_after
 
-__all__ = ["Alert", "Channel", "Failure", "Message", "Notice", "channels", "send_all", "send_one"]
-
 _MAX_TRIES = 4
 _BACKOFF = Backoff(first_seconds=1.0, max_seconds=15.0, factor=4.0, jitter=(0.5, 1.5), max_asked_seconds=15.0)
 """Pauses between retries. They delay the end of a run, so a server's Retry-After is capped as well."""

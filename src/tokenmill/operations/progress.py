@@ -20,8 +20,6 @@ from tokenmill.operations.verify import Verification
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.reporting.units import counted, size
 
-__all__ = ["Display", "progress", "verify_progress"]
-
 
 @dataclass(frozen=True)
 class _Pace:

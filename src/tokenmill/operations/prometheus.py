@@ -21,8 +21,6 @@ from tokenmill.operations.goodput import TrainingView
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.files.events import EventKind, count_events
 
-__all__ = ["write"]
-
 _STATES = ("waiting", "planned", "running", "complete", "failed", "cancelled", "stopped")
 _LINE_STARTS = (b"# HELP tokenmill_", b"# TYPE tokenmill_", b"tokenmill_")
 """Every line of a metrics file that tokenmill wrote starts with one of these prefixes."""

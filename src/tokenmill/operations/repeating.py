@@ -38,8 +38,6 @@ from tokenmill.run_folder.record.fields import RunChoices, RunRecord, RunSoftwar
 from tokenmill.run_folder.record.stored import read_record, write_record
 from tokenmill.run_folder.removals import inherit_removals
 
-__all__: list[str] = []
-
 _UNPACKED_MODULES_FOLDER = "sources/unpacked"
 """The folder within a repetition into which the original run's modules are unpacked."""
 _log = logging.getLogger("tokenmill.driver")

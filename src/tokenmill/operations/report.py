@@ -45,8 +45,6 @@ from tokenmill.run_folder.reporting.telemetry import Counters, is_warning
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
 
-__all__ = ["FAILED_OUTCOMES", "collect", "log_tail", "mark_lost", "write_report"]
-
 _FORMAT = 1
 _ACCOUNTING_SECONDS = 20.0
 """Timeout of sacct. It is longer than in ``tokenmill status``, since a report is stored."""

@@ -23,8 +23,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.page import card, full_page
 
-__all__: list[str] = []
-
 _MAX_FAILED_JOBS = 3
 
 

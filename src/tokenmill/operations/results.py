@@ -42,8 +42,6 @@ from tokenmill.run_folder.reporting.units import counted, percent
 from tokenmill.run_folder.secrets.streams import filtered_streams
 from tokenmill.run_folder.task.document_watch import LOST_FILES_TITLE, OTHER_FILES_TITLE, SKIPPED_TITLE
 
-__all__ = ["print_next", "print_results", "results_of"]
-
 VERDICT_TITLE = "Verdict of "
 CHANGES_TITLE = "Before and after "
 TASKS_TITLE = "Scores at the validations of "

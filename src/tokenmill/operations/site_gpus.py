@@ -9,8 +9,6 @@ from collections.abc import Iterable
 
 from tokenmill.executors.references.named_files import load_hardware, named_files
 
-__all__: list[str] = []
-
 _OTHER_VARIANTS = re.compile(r"pcie|nvl\b|\dg\.\d+gb")
 """Matches variants that have no hardware file: PCIe cards, and slices of a GPU (MIG)."""
 _MEMORY_TOLERANCE = 0.05

@@ -24,8 +24,6 @@ from tokenmill.operations.site_gpus import list_matching_hardware
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["site_text"]
-
 _Setting = tuple[str, Any, str]
 """One line of a site file, as (key, value, comment)."""
 _SHARE_OF_SUBMISSIONS = 0.5

@@ -33,8 +33,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs, folders_of, read_run
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["print_sweep", "summarise_sweep"]
-
 _DEFAULT_METRICS = ("heldout_loss", "loss")
 _BITS_PER_BYTE = "heldout.bits_per_byte"
 _SCALE_FREE_METRICS = {_BITS_PER_BYTE: "min", "heldout_accuracy": "max", "accuracy": "max"}

@@ -22,17 +22,6 @@ from tokenmill.run_folder.files.events import Event
 from tokenmill.run_folder.reporting.units import counted, duration, hours, moment, price
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams
 
-__all__ = [
-    "print_events",
-    "print_heading",
-    "print_plan",
-    "print_table",
-    "print_trainings",
-    "print_views",
-    "print_wrapped",
-    "terminal_width",
-]
-
 Table = tuple[list[str], list[list[str]]]
 """The headings of the columns, and the cells of each row."""
 

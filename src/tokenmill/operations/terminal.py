@@ -26,8 +26,6 @@ from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.reporting.units import duration, hours, price, rate, si
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, unfiltered
 
-__all__: list[str] = []
-
 _MIN_BAR_WIDTH = 8
 _MAX_BAR_WIDTH = 30
 _TEXT_WIDTH = 80

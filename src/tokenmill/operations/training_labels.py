@@ -13,8 +13,6 @@ from tokenmill.operations.goodput import PARTS
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.reporting.units import duration, si
 
-__all__ = ["collect_events", "goodput_label", "goodput_rows", "progress_label"]
-
 
 def progress_label(training: Mapping[str, Any]) -> str:
     """Describe the step and the last checkpoint, from the plain values of a ``TrainingView``."""

@@ -20,8 +20,6 @@ from tokenmill.run_folder.files.paths import find_run
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
-__all__: list[str] = []
-
 PREFERENCE_METHODS = {"ipo": "IPO", "ipo_sum": "IPO", "kto": "KTO", "orpo": "ORPO", "simpo": "SimPO"}
 """Display names of preference methods, by the ``loss`` of a ``dpo`` job. Other losses are shown as DPO."""
 _METHODS = {"pretraining": "pretraining", "sft": "SFT", "reward_model": "reward modelling"}

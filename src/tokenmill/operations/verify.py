@@ -49,8 +49,6 @@ from tokenmill.run_folder.reading import find_earlier_calls, folders_of, is_whol
 from tokenmill.run_folder.removals import differ_by_removals, has_removals, is_merge, refuse_unfinished
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["Damage", "Verification", "repair", "verify"]
-
 _BLOCK_BYTES = 1 << 20
 _PLAN = "plan.jsonl"
 

@@ -32,8 +32,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
 from tokenmill.run_folder.reporting.telemetry import Counters
 
-__all__ = ["JobView", "Watcher", "plain"]
-
 _WINDOW_SECONDS = 60.0
 """Length of the window over which the rate of shards is measured."""
 _SAMPLE_SECONDS = 0.1

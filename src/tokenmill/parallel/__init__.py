@@ -33,5 +33,3 @@ An axis of size one runs the same code as a larger one.
 >>> mesh.world_size, mesh.coordinate(3)["dp"], mesh.peers(3, ("tp",))
 (4, 1, (2, 3))
 """
-
-__all__: list[str] = []

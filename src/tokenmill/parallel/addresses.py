@@ -18,8 +18,6 @@ from dataclasses import dataclass
 
 from tokenmill.base import system
 
-__all__ = ["Address", "Route", "find_routes", "list_addresses", "own_host"]
-
 _RUNNING_FLAGS = 0x1 | 0x40
 """The flags IFF_UP and IFF_RUNNING of netdevice(7). An interface without a link has only IFF_UP."""
 _ADDRESS_BYTES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}

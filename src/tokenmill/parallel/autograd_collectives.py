@@ -44,8 +44,6 @@ from tokenmill.parallel.collectives import (
 )
 from tokenmill.parallel.devices import takes_gpu_paths
 
-__all__ = ["RowSwap", "copy_in", "gather_seq", "sum_out"]
-
 _MAX_BATCHED = 16
 """Maximum batch size at which each sequence gets its own collective.
 

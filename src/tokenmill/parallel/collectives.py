@@ -37,24 +37,6 @@ from tokenmill.parallel.messages import decode_message, encode_message
 from tokenmill.parallel.own_time import OwnTime
 from tokenmill.parallel.rendezvous import wait_for_ranks
 
-__all__ = [
-    "Group",
-    "PendingCollective",
-    "Store",
-    "World",
-    "all_gather",
-    "all_reduce",
-    "all_to_all",
-    "alone",
-    "barrier",
-    "broadcast",
-    "gather_objects",
-    "reduce_scatter",
-    "start_exchange",
-    "start_receive",
-    "start_send",
-]
-
 # Newer torch versions have renamed these, and warn about the old names.
 _ALL_GATHER: Any = getattr(distributed, "all_gather_single", None) or distributed.all_gather_into_tensor
 _REDUCE_SCATTER: Any = (

@@ -27,18 +27,6 @@ from tokenmill.parallel.collectives import Group, PendingCollective, start_excha
 from tokenmill.parallel.parts import local_ranges
 from tokenmill.parallel.ring_tiles import KeySpans, RingTiles, Tile, positions_of, span_tiles
 
-__all__ = [
-    "BackwardKernel",
-    "ForwardKernel",
-    "Kernels",
-    "KeySpans",
-    "Pair",
-    "join_parts",
-    "local_positions",
-    "ring_attention",
-    "take_local",
-]
-
 Pair = tuple[Tensor, Tensor]
 """The result of attention over some keys: the output, and the log-sum-exp (lse) of the scores."""
 

@@ -39,8 +39,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.linear import GradientSink, GradientTarget
 from tokenmill.parallel.parts import RankOf, Ranks, divide, has_own_bucket
 
-__all__ = ["GradientBuckets", "ParameterRows", "finish_step"]
-
 BUCKET_BYTES_PER_RANK = 40_000_000
 MAX_BUCKET_BYTES = 200_000_000
 

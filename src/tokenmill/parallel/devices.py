@@ -13,19 +13,6 @@ import torch
 from tokenmill.base.installer import install_hint
 from tokenmill.errors import ConfigError
 
-__all__ = [
-    "DTYPES",
-    "choose_device",
-    "choose_dtype",
-    "cpu_has_bfloat16",
-    "describe",
-    "dtype_name",
-    "has_wide_matmuls",
-    "install_command",
-    "takes_gpu_paths",
-    "threads",
-]
-
 DTYPES = {"float64": torch.float64, "float32": torch.float32, "bfloat16": torch.bfloat16}
 GPU_PATH_DEVICES = {"cuda"}
 """Device types on which training uses the bucket layouts and collectives that are tuned for GPUs."""

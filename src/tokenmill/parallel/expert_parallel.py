@@ -29,8 +29,6 @@ from tokenmill.parallel.autograd_collectives import RowSwap
 from tokenmill.parallel.collectives import Group, all_to_all
 from tokenmill.parallel.devices import takes_gpu_paths
 
-__all__ = ["Exchange", "RowCounts", "route"]
-
 ExpertsFunction = Callable[[Tensor, Tensor, Tensor], Tensor]
 """A function that applies the local experts.
 

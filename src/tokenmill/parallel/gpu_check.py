@@ -16,8 +16,6 @@ from tokenmill.executors.machine_gpus import were_gpus_given
 from tokenmill.parallel.devices import choose_device, choose_dtype, install_command
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["check_matmul", "choose_task_device", "require_given_gpu"]
-
 _SIDE = 1024
 _INNER_DIM = 256
 """Inner dimension of the test matmul. Sums of this many products of -1, 0 and 1 are exact in bfloat16."""

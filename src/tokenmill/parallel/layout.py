@@ -14,8 +14,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.parallel.collectives import Group, World, alone
 from tokenmill.parallel.parts import Shape
 
-__all__ = ["Layout", "Placement"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:

@@ -19,17 +19,6 @@ from torch.autograd.function import once_differentiable
 from tokenmill.base.internals import has_internal
 from tokenmill.kernels.checking.fast_paths import is_on
 
-__all__ = [
-    "GradientSink",
-    "GradientTarget",
-    "Matmuls",
-    "OwnMatmuls",
-    "linear",
-    "remove_sink",
-    "sink_of",
-    "weight_gradients",
-]
-
 GradientTarget = tuple[Tensor, bool]
 """The view [N, K] of a weight's gradient in a bucket, and whether to add to it rather than overwrite it."""
 _SINK_ATTRIBUTE = "_tokenmill_gradient_sink"

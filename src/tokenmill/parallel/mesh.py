@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 
-__all__ = ["Mesh"]
-
 AXES = ("pp", "dp", "cp", "tp")
 """The axes of the grid, the slowest-varying first. So tensor-parallel ranks are neighbours."""
 

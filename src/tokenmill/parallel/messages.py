@@ -23,8 +23,6 @@ from typing import Any
 import numpy as np
 import torch
 
-__all__: list[str] = []
-
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _COLLECTIONS: dict[str, Any] = {"size": torch.Size, "tuple": tuple, "set": set, "frozenset": frozenset}
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if type(dtype) is torch.dtype}

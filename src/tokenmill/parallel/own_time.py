@@ -13,8 +13,6 @@ from typing import Any
 
 import torch
 
-__all__ = ["OwnTime"]
-
 
 @dataclass(kw_only=True)
 class _Step:

@@ -8,23 +8,6 @@ from typing import Protocol
 
 from tokenmill.errors import ConfigError
 
-__all__ = [
-    "MAX_ROUND_VALUES",
-    "Chunk",
-    "DimSlice",
-    "RankOf",
-    "Ranks",
-    "Shape",
-    "divide",
-    "equal_part",
-    "expert_part",
-    "group_part",
-    "key_part",
-    "local_ranges",
-    "shared_part",
-    "vocabulary_part",
-]
-
 Shape = tuple[int, ...]
 MIN_OWN_BUCKET_VALUES = 1 << 18
 """Minimum elements per rank for a matrix to get its own bucket. Smaller messages are mostly latency."""

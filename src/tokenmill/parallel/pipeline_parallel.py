@@ -41,8 +41,6 @@ from tokenmill.parallel.schedule import (
     stages_of,
 )
 
-__all__ = ["Boundary", "ForwardPass", "LaneGroups", "Pipeline", "chunks_of_rank", "lane_groups"]
-
 ForwardPass = Callable[[Tensor | None, int], Tensor]
 """The forward pass of a chunk. It takes the previous stage's activations (None in the first stage) and the
 microbatch's index, and returns its own activations (the loss in the last stage)."""

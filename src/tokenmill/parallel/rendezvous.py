@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator
 from tokenmill.base import system
 from tokenmill.errors import GangError
 
-__all__: list[str] = []
-
 
 @contextlib.contextmanager
 def store_file() -> Iterator[str]:

@@ -19,8 +19,6 @@ from torch import Tensor
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.parts import local_ranges
 
-__all__ = ["KeySpans", "RingTiles", "Tile", "document_tiles", "positions_of", "span_tiles"]
-
 _ALL = slice(None)
 
 

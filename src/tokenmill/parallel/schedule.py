@@ -32,21 +32,6 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.parallel.parts import Chunk
 
-__all__ = [
-    "FORWARD",
-    "PipelineSchedule",
-    "StageMessage",
-    "Step",
-    "Timeline",
-    "forward_only",
-    "ideal_bubble",
-    "make",
-    "simulate",
-    "split_layers",
-    "stage_chunks",
-    "stages_of",
-]
-
 FORWARD = "F"
 BACKWARD = "B"
 LANES = tuple((kind, lane) for kind in (FORWARD, BACKWARD) for lane in range(3))

@@ -21,8 +21,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.linear import GradientTarget
 from tokenmill.parallel.sharded_weights import ShardedWeights, ShardGroups, buckets_by_unit
 
-__all__ = ["ShardedGradients"]
-
 
 class _UnitBucket:
     """The gradients of some parameters of one layer (a unit), which a single reduce-scatter carries."""

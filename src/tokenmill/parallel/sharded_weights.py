@@ -26,19 +26,6 @@ from tokenmill.parallel.data_parallel import bucket_slots, fills_bucket
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape
 
-__all__ = [
-    "EMBEDDING",
-    "HEAD",
-    "BoxReader",
-    "ShardGroups",
-    "ShardedWeights",
-    "buckets_by_unit",
-    "gathered_in_turn",
-    "shard_parameters",
-    "shards_of",
-    "units_of",
-]
-
 # Names of the units before and after the blocks. A block's unit has the name of its module.
 EMBEDDING = "embed"
 HEAD = "head"

@@ -29,18 +29,6 @@ from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.linear import Matmuls, OwnMatmuls, linear, sink_of, weight_gradients
 from tokenmill.parallel.parts import DimSlice, Shape, vocabulary_part
 
-__all__ = [
-    "ColumnLinear",
-    "RowLinear",
-    "VocabularyEmbedding",
-    "columns",
-    "enter",
-    "leave",
-    "replicated",
-    "with_key_group",
-    "with_sharing",
-]
-
 
 def with_key_group(layout: Layout, world: World, num_kv_heads: int) -> Layout:
     """Return the layout with a group ``kv`` of the ranks that share a key-value head.

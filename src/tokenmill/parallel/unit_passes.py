@@ -31,8 +31,6 @@ from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.parallel.sharded_gradients import ShardedGradients
 from tokenmill.parallel.sharded_weights import EMBEDDING, HEAD, ShardedWeights, units_of
 
-__all__ = ["UnitPasses"]
-
 
 class UnitPasses:
     """Gathers and frees sharded parameters layer by layer during the forward and backward passes.

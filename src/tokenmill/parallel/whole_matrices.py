@@ -25,8 +25,6 @@ from tokenmill.parallel.collectives import Group, all_to_all, gather_objects
 from tokenmill.parallel.data_parallel import ParameterRows
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Shape
 
-__all__ = ["WholeMatrices", "WholeParameter", "WholeParameters"]
-
 Slices = tuple[slice, ...]
 
 

@@ -15,8 +15,6 @@ import yaml
 
 from tokenmill.config.values import plain
 
-__all__: list[str] = []
-
 KeyPath = tuple[str, ...]
 MISSING = object()
 """Stands for a value that one version of a recipe does not have."""

@@ -17,8 +17,6 @@ from tokenmill.recipes.stage_trace import StageTrace
 from tokenmill.recipes.stages import APPLY_OVERRIDES, STAGES
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 FIT_TO_RUN = "fit to run"
 """The label of changes after the stages: memory and task limits, sweeps, and choices of the run folder."""
 _SECTIONS = ("name", "language", "budget", "benchmarks", "new_tokens", "tracking", "secrets")

@@ -39,8 +39,6 @@ from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import RunChoices
 
-__all__: list[str] = []
-
 _PINS_KEY = "explicit_defaults"
 _log = logging.getLogger("tokenmill.driver")
 

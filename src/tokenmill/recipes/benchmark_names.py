@@ -26,8 +26,6 @@ from tokenmill.recipes.draft import JobValues, RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["fetch_named_benchmarks"]
-
 _log = logging.getLogger("tokenmill.driver")
 
 

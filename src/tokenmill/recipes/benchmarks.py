@@ -66,8 +66,6 @@ from tokenmill.tokens.chat.defaults import TOOLS_WARNING
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["add_benchmark_jobs"]
-
 _ITEMS = "benchmark-items"
 _DEFINITIONS = "benchmark-definitions"
 _SHOTS = "benchmark-shots"

@@ -12,8 +12,6 @@ from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
 
-__all__ = ["COMMAND", "RANKING_JOB", "BenchmarkedModel", "BenchmarksConfig", "job_name"]
-
 COMMAND = "tokenmill evaluate"
 """The source name of the recipe that ``tokenmill evaluate`` builds.
 

@@ -12,8 +12,6 @@ from typing import Any
 from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
 from tokenmill.run_folder.compatibility import Change, has_change
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class BlockDefault:

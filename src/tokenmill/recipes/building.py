@@ -23,8 +23,6 @@ from tokenmill.run_folder.jobs.ports import RESUME_INPUT, Ports, check_port, dec
 from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import workload_of
 
-__all__ = ["build_job", "build_recipe", "check_packages", "recipe_of_run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class _CheckedJob:

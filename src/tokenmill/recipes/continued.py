@@ -12,8 +12,6 @@ from tokenmill.config.values import load_entry
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.run_folder.jobs.ports import role_of_entry
 
-__all__ = ["drop_unused_tokenizing", "move_partial_models"]
-
 
 def drop_unused_tokenizing(draft: RecipeDraft) -> RecipeDraft:
     """Remove each tokenizing job that is sharded over an optional input which is not given.

@@ -20,8 +20,6 @@ from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State, read_
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, role_of_entry
 
-__all__ = ["check_stored_layers", "complete_custom_layers", "share_allowed_code"]
-
 _MODEL_KEYS = ("model", "model_changes")
 _LAYER_KEYS = ("mixer", "feed_forward", "norm", "module")
 

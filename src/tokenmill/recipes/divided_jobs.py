@@ -13,8 +13,6 @@ from typing import Any
 from tokenmill.recipes.draft import RecipeDraft, is_shipped
 from tokenmill.recipes.overrides import find_job_overrides
 
-__all__: list[str] = []
-
 _log = logging.getLogger(__name__)
 _BLOOM = "tokenmill.data.dedup.bloom"
 _PUBLISHING = "tokenmill.data.publishing.jobs"

@@ -14,8 +14,6 @@ from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import is_built_in, role_of_entry
 
-__all__ = ["Inputs", "JobValues", "Jobs", "RecipeDraft", "is_shipped", "paths_of"]
-
 JobValues = Mapping[str, Any]
 """A job's values as written in a recipe file, without defaults and not yet checked."""
 Jobs = Mapping[str, JobValues]

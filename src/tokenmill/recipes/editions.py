@@ -25,8 +25,6 @@ from tokenmill.run_folder.listing.options import SKIP_HELDOUT
 from tokenmill.run_folder.listing.samples import name_newest_sample
 from tokenmill.run_folder.record.fields import EDITION
 
-__all__ = ["EDITION", "file_of_edition", "has_new_defaults", "write_new_defaults"]
-
 _MIN_HELDOUT_QUESTIONS = 50
 """The fewest held-out questions: enough to show that a fifth of the answers have become right."""
 

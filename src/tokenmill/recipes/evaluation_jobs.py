@@ -44,8 +44,6 @@ from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.tokens.chat.defaults import PromptDefaults
 
-__all__: list[str] = []
-
 _OPTION_KEYS = {"shots": "asks.TASK.num_shots", "judge": "writing.reward.function"}
 """The job's config key for each ``benchmarks`` option that does not go under ``conversations``."""
 _log = logging.getLogger("tokenmill.driver")

@@ -18,9 +18,8 @@ from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place, Values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
-from tokenmill.recipes.editions import EDITION, file_of_edition
-
-__all__: list[str] = []
+from tokenmill.recipes.editions import file_of_edition
+from tokenmill.run_folder.record.fields import EDITION
 
 _KEY = "extends"
 _SHIPPED_RECIPES = HOME / "configs" / "recipes"

@@ -15,7 +15,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.adapter_names import AdapterBase, find_base, is_adapter
-from tokenmill.executors.references.downloads import NAMED_INPUTS
 from tokenmill.executors.references.finder import HOME
 from tokenmill.executors.references.model_names import open_hub_model, path_or_hub
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
@@ -23,17 +22,9 @@ from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs, with_config_from
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
-from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
+from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, NAMED_INPUTS
 from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listing.options import split_options
-
-__all__ = [
-    "import_encoders",
-    "import_external_models",
-    "is_external",
-    "resolve_hub_names",
-    "with_import_memory",
-]
 
 _ENTRY = "tokenmill.training.checkpointing.pretrained.run_import"
 _ADAPTER_ENTRY = "tokenmill.alignment.adapter_models.run_import"

@@ -18,8 +18,6 @@ from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME
 
-__all__ = ["PREFIX", "replacing_inputs", "use_given_tokenizers"]
-
 TRAINER = "tokenmill.data.tokenize.run_train"
 IMPORTER = "tokenmill.data.tokenize.run_import"
 PREFIX = "given-"

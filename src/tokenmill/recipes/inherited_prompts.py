@@ -18,8 +18,6 @@ from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.kinds import JobKind
 
-__all__: list[str] = []
-
 _INPUT = "earlier_stage"
 
 

@@ -11,8 +11,6 @@ from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
 
-__all__: list[str] = []
-
 _log = logging.getLogger(__name__)
 
 

@@ -21,8 +21,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 from tokenmill.recipes.run_documents import find_document_keys
 
-__all__: list[str] = []
-
 _CONCATENATE = "tokenmill.data.concatenate.run"
 _PIPELINE = "tokenmill.data.pipeline.run"
 _READER_PREFIX = "read-"

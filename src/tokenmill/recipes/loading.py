@@ -56,19 +56,6 @@ from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-__all__ = [
-    "PASSES",
-    "find_recipe",
-    "full_overrides",
-    "list_recipes",
-    "load_outline",
-    "load_recipe",
-    "load_site",
-    "read_draft",
-    "recipe_of_values",
-    "replaced_mappings",
-]
-
 _NEWER_SETTING_MARKER = "#tokenmill>=0.8 "
 """Marks a line of a site file that earlier releases must take for a comment.
 

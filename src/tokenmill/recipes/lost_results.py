@@ -13,8 +13,6 @@ from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import excused_jobs
 
-__all__: list[str] = []
-
 
 def refuse_lost_results(recipe: Recipe, run_url: str, statuses: Sequence[JobStatus]) -> None:
     """Check the results of a run's complete jobs, and of its sweep if that has ended.

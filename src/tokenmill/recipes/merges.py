@@ -14,8 +14,6 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.tokens.special import PIECES_NAME, TOKENIZER_NAME
 
-__all__: list[str] = []
-
 
 def find_merged_inputs(draft: RecipeDraft, job: str) -> dict[str, str]:
     """Return the source of each model that a merge job reads, by input name.

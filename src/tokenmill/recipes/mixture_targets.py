@@ -8,8 +8,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.listing.locations import list_input
 
-__all__: list[str] = []
-
 
 def refuse_targets_in_sources(recipe: Recipe) -> None:
     """Raise InputError if a file is in both of the recipe inputs ``sources`` and ``targets``."""

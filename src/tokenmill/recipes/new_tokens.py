@@ -20,8 +20,6 @@ from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.tokens.new_tokens import NewTokens
 
-__all__ = ["NewTokensConfig", "add_new_tokens"]
-
 _JOB = "add-tokens"
 _ENTRY = "tokenmill.training.checkpointing.new_tokens.run"
 _MEMORY_BYTES = 6_000_000_000

@@ -20,8 +20,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import Jobs, JobValues, RecipeDraft
 from tokenmill.recipes.overrides import find_job_overrides
 
-__all__: list[str] = []
-
 _KEY = "when"
 _DOCUMENTS = "documents"
 

@@ -19,16 +19,6 @@ from tokenmill.recipes.references import resolve_job_references
 from tokenmill.recipes.samplers import SAMPLER_JOB
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
-__all__ = [
-    "RECIPE_KEYS",
-    "ROBOTS_JOBS",
-    "apply_overrides",
-    "apply_pending_overrides",
-    "describe_side_effects",
-    "find_job_overrides",
-    "refuse_unused_minutes",
-]
-
 ROBOTS_JOBS = ("robots_records", "robots_index")
 """The jobs that the input ``robots_txt`` adds. Their pass runs after the others that add jobs."""
 RECIPE_KEYS = (

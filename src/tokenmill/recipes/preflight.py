@@ -29,8 +29,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ModelFacts", "facts_of", "request_tokens", "tokens_needed"]
-
 _NUM_MEASURED = 32
 """The number of prompts of each file whose length is measured."""
 _MAX_PREPARED = 2048

@@ -24,8 +24,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.storage.names import COMMAND_JSON
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.driver")
 
 

@@ -15,8 +15,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 
-__all__ = ["resolve_input_references", "resolve_job_references"]
-
 _INPUT_REFERENCE_START = re.compile(r"\$\{inputs?\b")
 _ESCAPING_DOLLAR = re.compile(r"\$(?=\$\{inputs?\b)")
 

@@ -35,8 +35,6 @@ from tokenmill.run_folder.record.fields import STORED_PREFIX
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.storage.versions import checksum_of, is_same_version
 
-__all__: list[str] = []
-
 _TRAININGS = ("pretraining", "sft", "dpo", "reinforcement")
 """The roles whose results are reused only with ``--reuse``, since a repetition exists to check them."""
 _log = logging.getLogger("tokenmill.driver")

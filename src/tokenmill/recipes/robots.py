@@ -17,8 +17,6 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.overrides import ROBOTS_JOBS, apply_pending_overrides
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["add_robots_jobs"]
-
 ROBOTS_INPUT = "robots_txt"
 FOUND_INPUT = "robots_txt_of_crawl"
 """The name of the input that is added for robots.txt records that were found next to the crawl."""

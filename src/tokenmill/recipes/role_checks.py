@@ -23,8 +23,6 @@ from tokenmill.executors.planning.estimate import (
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import ONLY, ROLES, entry_name, ports_of, role_of, role_of_entry
 
-__all__ = ["check_job", "estimate_import", "estimate_job", "is_planned"]
-
 _IN_PLACE_DIVISOR = 100
 """The ratio of a model's size to the estimated disk use of an import that leaves the weights in place.
 

@@ -31,8 +31,6 @@ from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import refuse_missing_removals
 
-__all__ = ["resolve_run_folder", "use_last_documents"]
-
 _DOCUMENTS = "documents"
 _CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
 _ACCEPTING_OPTION = "allow_uncleaned"

@@ -11,8 +11,6 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 
-__all__: list[str] = []
-
 _ENTRY = "tokenmill.alignment.reinforcement.rollouts.run"
 SAMPLER_JOB = "rollouts"
 

@@ -13,8 +13,6 @@ from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import input_files
 
-__all__ = ["with_scorer_workloads"]
-
 
 def with_scorer_workloads(recipe: Recipe, keep: Collection[str], *, has_inputs: bool) -> Recipe:
     """Return the recipe with fastText's time and memory estimates in each job that scores with fastText.

@@ -19,8 +19,6 @@ from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, 
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in, role_of_entry
 
-__all__: list[str] = []
-
 
 def inherit_seeds(draft: RecipeDraft) -> RecipeDraft:
     """Write the checkpoint's seed into each training job that continues its data and sets no seed."""

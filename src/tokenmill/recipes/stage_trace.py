@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class StageTrace:

@@ -57,8 +57,6 @@ from tokenmill.recipes.run_documents import use_last_documents
 from tokenmill.recipes.samplers import add_sampler_jobs
 from tokenmill.recipes.seeds import inherit_seeds
 
-__all__: list[str] = []
-
 RecipePass = Callable[[RecipeDraft], RecipeDraft]
 
 

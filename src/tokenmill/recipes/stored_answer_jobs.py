@@ -17,8 +17,6 @@ from tokenmill.evaluation.tasks.own_files import TaskFiles, list_pieces
 from tokenmill.evaluation.tasks.trained_columns import COLUMN_FLAGS
 from tokenmill.tokens.chat.row_formats import NAMES
 
-__all__: list[str] = []
-
 ENTRY = "tokenmill.evaluation.stored_answers.run"
 
 

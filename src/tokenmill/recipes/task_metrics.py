@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.ports import TASKS_OPTION
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.listing.split_names import find_split, find_untrained
 
-__all__: list[str] = []
-
 _KINDS_WITH_ANSWERS = ("conversations", "preferences", "labelled")
 """The kinds of examples that get task metrics.
 

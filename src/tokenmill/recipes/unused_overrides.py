@@ -14,8 +14,6 @@ from tokenmill.config.differences import flatten
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _EPOCHS_FIX = (
     "remove it, and set the length with --steps N; or, in a new run, count epochs by adding --steps 0"
 )

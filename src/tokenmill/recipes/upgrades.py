@@ -19,7 +19,7 @@ from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.recipes import begun
-from tokenmill.recipes.editions import EDITION, file_of_edition
+from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
 from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
@@ -27,11 +27,9 @@ from tokenmill.recipes.robots import FOUND_INPUT
 from tokenmill.run_folder.files.paths import is_run, list_folder_names
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.record.fields import RunChoices
+from tokenmill.run_folder.record.fields import EDITION, RunChoices
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_earlier_runs
-
-__all__ = ["load_for_run"]
 
 _log = logging.getLogger("tokenmill.driver")
 

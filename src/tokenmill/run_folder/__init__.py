@@ -23,5 +23,3 @@ For example, planning a job cuts its input files into shards:
 [('a.jsonl', 83, 167)]
 [('a.jsonl', 167, 250)]
 """
-
-__all__: list[str] = []

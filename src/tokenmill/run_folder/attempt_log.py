@@ -18,8 +18,6 @@ from tokenmill.run_folder.files.logs import RunLog
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.beneath import open_unless_link
 
-__all__: list[str] = []
-
 
 @contextmanager
 def open_attempt_log(

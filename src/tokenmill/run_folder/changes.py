@@ -30,16 +30,6 @@ from tokenmill.run_folder.reading import read_run
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import checksum_of, has_tag, is_same_version, size_of
 
-__all__ = [
-    "changed_inputs",
-    "describe_changes",
-    "is_fresh",
-    "is_outdated",
-    "record_modules",
-    "renew_plan",
-    "warn_of_changed_modules",
-]
-
 _REWRITTEN = "was written again"
 KEPT_WORK = {"is_of_kept_work": True}
 """The logging ``extra`` for warnings that a job's finished work does not match the current files."""

@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
 from tokenmill.run_folder.reading import find_original, folders_of, list_job_folders, list_originals
 
-__all__: list[str] = []
-
 
 class _Since:
     """The edition or the revision that introduced a change. The number that does not apply is 0."""

@@ -56,8 +56,6 @@ from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_input_urls
 from tokenmill.storage.names import OBJECTS, PICKLES, RECORD_JSON, RUN_JSON
 
-__all__ = ["Node", "lay_out", "refuse_foreign", "source_of", "write_run"]
-
 DIAGNOSTIC_OPTIONS = ("plain", "check_first_step")
 """Diagnostic options, which are not part of an alignment job's identity."""
 _METRIC_OPTIONS = (TASKS_OPTION, "metric_items")

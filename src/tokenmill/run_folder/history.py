@@ -51,8 +51,6 @@ from tokenmill.run_folder.lineage import list_continued
 from tokenmill.run_folder.reading import folders_of, list_sibling_folders, skip_if_damaged
 from tokenmill.run_folder.starts import TrainingStart, read_starts
 
-__all__: list[str] = []
-
 # A job saves its checkpoints in its folder `progress`. A fine-tuning also saves models without an optimizer
 # state, in these subfolders: one model every `keep_checkpoints_every_steps`, and the final model.
 KEPT_FOLDER = "kept"

@@ -35,8 +35,6 @@ from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 BEFORE_DECAY = "before the decay"
 IN_USE = "in use"
 _FOLDER = "holds"

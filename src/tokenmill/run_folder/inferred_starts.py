@@ -21,8 +21,6 @@ from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.starts import TrainingStart
 
-__all__: list[str] = []
-
 _FROM_SCRATCH = TrainingStart(step=0, checkpoint="", config={}, counters={}, time=0.0)
 
 

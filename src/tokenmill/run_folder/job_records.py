@@ -61,8 +61,6 @@ from tokenmill.run_folder.quota.folding import folded_heartbeats
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.names import JOB_YAML
 
-__all__: list[str] = []
-
 FORMAT = 2
 """The version of a job folder's layout. A job that started in format 1 keeps that format's paths."""
 

@@ -28,20 +28,6 @@ from tokenmill.base.system import machine_id, peak_rss_bytes, start_time
 from tokenmill.errors import InputError, TokenmillError
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = [
-    "HEARTBEATS_PER_LEASE",
-    "MAX_TAKEOVERS",
-    "Heartbeat",
-    "HeldShard",
-    "LaunchMonitor",
-    "Observer",
-    "choose_takeover",
-    "is_running",
-    "machine_id",
-    "start_time",
-    "straggler_seconds",
-]
-
 HEARTBEATS_PER_LEASE = 6
 """The number of heartbeats that a task sends within ``lease_seconds``."""
 _MAX_SAMPLED = 64

@@ -73,7 +73,7 @@ from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["FORMAT", "JobFolder", "input_files"]
+__all__ = ["FORMAT"]
 
 _REVISION = 11
 """The revision of a new job. ``compatibility.Change`` lists what each revision changed in the outputs."""

@@ -36,8 +36,6 @@ from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import list_sibling_folders
 from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, read_starts
 
-__all__: list[str] = []
-
 READERS = "readers"
 _KEY_ROLES = ("minhash", "dedup_buckets", "dedup_tables")
 """The roles of the jobs that compute the keys and tables for a deduplication's filter."""

@@ -34,8 +34,6 @@ from tokenmill.run_folder.listing.repositories import commit_of
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import size_of, with_checksum
 
-__all__: list[str] = []
-
 MAX_SMALL_BYTES = 100_000_000
 """A local input of up to this size is hashed by every ``run`` and ``resume``."""
 MAX_SMALL_FILES = 1000

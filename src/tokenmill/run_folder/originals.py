@@ -12,8 +12,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.reading import find_original, folders_of
 
-__all__: list[str] = []
-
 TOKENIZER_FIX = (
     "pass --tokenizer FILE, or --tokenizer RUN:tokenizer.tokenizer with the run that tokenized the data"
 )

@@ -20,8 +20,6 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.lineage import list_nearby_runs
 
-__all__: list[str] = []
-
 _FOLDER = "output_files"
 
 

@@ -10,8 +10,6 @@ from dataclasses import asdict, dataclass, replace
 from tokenmill import storage
 from tokenmill.config import yaml_values
 
-__all__: list[str] = []
-
 _FILE = "output_files/last.request"
 
 

@@ -30,8 +30,6 @@ from tokenmill.run_folder.listings import InputListing, select_repaired
 from tokenmill.storage import FileInfo
 from tokenmill.storage.versions import has_tag, size_of, version_until
 
-__all__ = ["pin_inputs"]
-
 _PLAN = "plan.jsonl"
 _log = logging.getLogger("tokenmill.driver")
 

@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.versions import is_same_version
 
-__all__: list[str] = []
-
 
 def check_same_files(folder: JobRecords, name: str, files: Sequence[InputFile]) -> None:
     """Raise ``InputChangedError`` if an ancestor of a job has planned other files for the job's documents.

@@ -16,8 +16,6 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 STATE = "removed/published.json"
 FILE_LIST = "folder/files.json"
 """The output that lists the files which a job has copied, with their checksums."""

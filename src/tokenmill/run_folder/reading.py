@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from tokenmill import storage
+from tokenmill.base.system import machine_id
 from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, DivergenceError, InputError, TokenmillError
 from tokenmill.run_folder.files.events import warn_once
@@ -41,23 +42,11 @@ from tokenmill.run_folder.files.places import Relocator, replace_paths
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
-from tokenmill.run_folder.leases import is_running, machine_id
+from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.published import is_published_by
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.storage.names import RUN_JSON
-
-__all__ = [
-    "DRIVER_SILENCE_SECONDS",
-    "diverged_jobs",
-    "driver_of",
-    "excused_jobs",
-    "find_shard",
-    "folders_of",
-    "is_on_this_machine",
-    "read_run",
-    "refuse_swept",
-]
 
 MAP = "map"
 """The name of the recipe that maps a function over inputs, and also of its first job."""

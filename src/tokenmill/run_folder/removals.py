@@ -38,8 +38,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import list_job_folders, read_run
 from tokenmill.run_folder.source_files import select_generated_ids
 
-__all__: list[str] = []
-
 FOLDER = "removals"
 UNFINISHED = f"{FOLDER}/unfinished"
 RECORD_NAME = re.compile(r"\d+\.json")

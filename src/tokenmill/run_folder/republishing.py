@@ -21,8 +21,6 @@ from tokenmill.run_folder.reading import has_published, read_first_paths
 from tokenmill.run_folder.removals import read_records
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__: list[str] = []
-
 PUBLISHING_ROLES = ("dataset_survey", "dataset", "publication")
 _log = logging.getLogger("tokenmill.driver")
 

@@ -34,8 +34,6 @@ from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.removals import release_stale_tables
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["jobs_to_do", "needed_again", "restore_released"]
-
 Commit = Mapping[str, Any]
 _PLAN = "plan.jsonl"
 # The file extensions in the folder RESTORING: a marker for each port, and the dropped commit records.

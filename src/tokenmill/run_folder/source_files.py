@@ -12,8 +12,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import list_ancestors
 from tokenmill.run_folder.reading import list_job_folders
 
-__all__: list[str] = []
-
 
 def list_source_files(folders: Sequence[JobFolder]) -> Iterator[tuple[JobFolder, Piece]]:
     """Yield each recipe input file that the given jobs or their ancestors read, with the job's folder."""

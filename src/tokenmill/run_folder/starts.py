@@ -15,8 +15,6 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError, VersionError
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["TrainingStart", "read_starts", "record_start"]
-
 ANCESTORS = "ancestors"
 """The key of a checkpoint's counters that lists the earlier job folders of the same training run."""
 _NAME = "starts.json"

@@ -14,5 +14,3 @@ The supporting modules are::
     job             runs the server on a cluster
     tgi_chat        adapts chat completions to TGI's own client
 """
-
-__all__: list[str] = []

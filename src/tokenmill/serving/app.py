@@ -24,8 +24,6 @@ from tokenmill.serving.protocol import PLAIN_ERRORS, error_response
 from tokenmill.serving.service import OverloadedError, Service
 from tokenmill.tokens.chat.defaults import PromptDefaults
 
-__all__ = ["check_address", "make_app"]
-
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
 

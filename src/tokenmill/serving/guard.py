@@ -36,15 +36,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tokenmill.serving.peers import find_peer_uid
 from tokenmill.serving.service import LARGE_BODY_BYTES, OverloadedError, Service
 
-__all__ = [
-    "MAX_BODY_BYTES",
-    "MAX_BODY_CONTAINERS",
-    "MAX_BODY_VALUES",
-    "OPEN_PATHS",
-    "GuardedRoute",
-    "RequestGuard",
-]
-
 MAX_BODY_BYTES = 16 << 20
 MAX_BODY_VALUES = 1 << 20
 """The maximum number of JSON values in a request body, such as token ids."""

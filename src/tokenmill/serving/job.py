@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.storage.network.transport import probe_status
 
-__all__ = ["ADDRESS_NAME", "ServeConfig", "is_healthy", "run"]
-
 ADDRESS_NAME = "address.json"
 """File with the address of the most recently started server."""
 _IGNORING_USR1 = 'trap "" USR1; exec "$@"'

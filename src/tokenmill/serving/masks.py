@@ -11,8 +11,6 @@ from collections.abc import Callable, Sequence
 from tokenmill.errors import EndpointError
 from tokenmill.inference.api.grammars import ConstraintMatcher, Mask
 
-__all__ = ["MAX_EXCESS_SECONDS", "MAX_MEAN_SECONDS", "ConstraintError", "MaskGuard"]
-
 MAX_MEAN_SECONDS = 0.02
 """The CPU seconds that computing one mask may take on average."""
 MAX_EXCESS_SECONDS = 1.0

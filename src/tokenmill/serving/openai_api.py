@@ -37,8 +37,6 @@ from tokenmill.serving.protocol import (
 from tokenmill.serving.service import Service, TextDelta
 from tokenmill.tokens.chat.defaults import PromptDefaults
 
-__all__ = ["routes"]
-
 _Update = tuple[int, str, Sequence[int], Sequence[TokenScore], str]
 """The arguments of ``Completions.delta``: sequence index, text, token ids, scores and finish reason."""
 

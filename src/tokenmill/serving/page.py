@@ -20,8 +20,6 @@ from tokenmill.serving.guard import GuardedRoute
 from tokenmill.serving.protocol import RequestBody
 from tokenmill.serving.service import Service
 
-__all__ = ["PAGE", "render_markdown", "routes"]
-
 MAX_CHARACTERS = 100_000
 """The maximum length of an answer that is rendered as Markdown. Longer answers are shown as plain text."""
 _MAX_CELLS = 30_000

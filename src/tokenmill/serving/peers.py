@@ -15,8 +15,6 @@ import struct
 
 from tokenmill.base.system import IPV4_SOCKET_TABLE, IPV6_SOCKET_TABLE
 
-__all__: list[str] = []
-
 Address = tuple[str, int]
 """An IP address and a port."""
 _UID_COLUMN = 7

@@ -16,19 +16,6 @@ from pydantic import BaseModel, TypeAdapter, model_validator
 from tokenmill.errors import ContextLengthError, InputError, TokenmillError
 from tokenmill.inference.api.reading import UnsupportedOptionError, without_nulls
 
-__all__ = [
-    "OPENAI_ERRORS",
-    "PLAIN_ERRORS",
-    "STREAMS",
-    "RequestBody",
-    "body_schema",
-    "error_response",
-    "event",
-    "json_response",
-    "openai_error",
-    "parse_json",
-]
-
 _ERROR_TYPE_BY_STATUS = {
     401: "authentication_error",
     429: "overloaded",

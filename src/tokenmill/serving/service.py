@@ -31,14 +31,13 @@ import torch
 from tokenmill.errors import EndpointError, InputError, TokenmillError
 from tokenmill.inference.api.grammars import Grammars, OutputConstraint
 from tokenmill.inference.api.scores import check_scores, score_between_steps
-from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest, TokenScore
+from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.inference.generation.paged_model import uses_gpu
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest, TokenScore
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.serving.masks import MaskGuard
-
-__all__ = ["Service", "T", "TextDelta"]
 
 T = TypeVar("T")
 

@@ -18,14 +18,12 @@ from tokenmill.inference.api.bodies import random_seed
 from tokenmill.inference.api.grammars import OutputConstraint
 from tokenmill.inference.api.prompts import check_context, raw_ids
 from tokenmill.inference.api.reading import check_neutral
-from tokenmill.inference.generation.batching import TextRequest, TokenScore
 from tokenmill.inference.generation.detokenise import TextStream, new_text, stop_condition
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest, TokenScore
 from tokenmill.serving.guard import GuardedRoute
 from tokenmill.serving.protocol import PLAIN_ERRORS, STREAMS, RequestBody, event, json_response
 from tokenmill.serving.service import Service, TextDelta
-
-__all__ = ["MAX_TRUNCATED_TOKENS", "GenerateRequest", "Grammar", "Parameters", "routes"]
 
 MAX_TRUNCATED_TOKENS = 1 << 19
 """The prompt length in tokens up to which a request with ``truncate`` is always accepted."""

@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill import __version__
 
-__all__: list[str] = []
-
 FINGERPRINT = {"system_fingerprint": f"tokenmill-{__version__}"}
 _ALWAYS_SENT = {
     "repetition_penalty",

@@ -19,8 +19,6 @@ from tokenmill.serving.protocol import PLAIN_ERRORS, RequestBody, json_response
 from tokenmill.serving.service import Service
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["DetokenizeRequest", "TokenizeRequest", "routes"]
-
 _MAX_TGI_TOKENS = MAX_BODY_VALUES // 4  # a token is four values of the response
 
 

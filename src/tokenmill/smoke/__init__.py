@@ -11,5 +11,3 @@
 ``scratch``
     The scratch folder of a test.
 """
-
-__all__: list[str] = []

@@ -2,8 +2,6 @@
 
 from tokenmill.base import system
 
-__all__: list[str] = []
-
 _FEW_RANKS = 4
 """Number of ranks that a smoke test starts without checking the free memory."""
 _MAX_RANKS = 16

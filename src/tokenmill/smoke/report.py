@@ -7,8 +7,6 @@ from typing import Any
 
 from tokenmill.errors import JobError
 
-__all__: list[str] = []
-
 
 @dataclass(kw_only=True)
 class SmokeReport:

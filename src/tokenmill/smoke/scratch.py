@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 
 @contextlib.contextmanager
 def scratch_folder(report: SmokeReport) -> Iterator[str]:

@@ -17,8 +17,6 @@ from tokenmill.base import system
 from tokenmill.errors import StorageError
 from tokenmill.storage.sharing import choose_mode
 
-__all__: list[str] = []
-
 MARK = ".linked-from"
 _MAX_MARK_BYTES = 1 << 20
 _LOOKUP = system.LOOKUP_FLAG | os.O_DIRECTORY

@@ -27,8 +27,6 @@ from tokenmill.errors import MissingExtraError, NetworkError, StorageError
 from tokenmill.storage.repeats import RepeatedGets
 from tokenmill.storage.retries import Backoff, read_retry_after
 
-__all__ = ["Client", "Policy"]
-
 _BUSY_STATUS = {408, 429, 500, 502, 503, 504}
 _BUSY_CODES = {
     "BadDigest",

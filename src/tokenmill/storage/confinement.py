@@ -12,8 +12,6 @@ from typing import IO, Any
 from tokenmill.base import system
 from tokenmill.errors import InputError
 
-__all__ = ["OutsideError", "check_opened", "check_url", "confined_to", "is_confined", "is_inside"]
-
 _roots: list[str] = []
 """The allowed real paths and URLs, each with a trailing slash. They apply to all threads."""
 

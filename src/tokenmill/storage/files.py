@@ -20,8 +20,6 @@ from tokenmill.storage.names import bucket_and_key
 from tokenmill.storage.ranges import BLOCK_BYTES, Blocks, Check, RangeReader
 from tokenmill.storage.versions import FileState, tag_of
 
-__all__ = ["Completion", "S3Reader", "S3Writer"]
-
 NONCE = "tokenmill-nonce"
 """The metadata key whose value identifies the writer of an object."""
 SHA256 = "tokenmill-sha256"

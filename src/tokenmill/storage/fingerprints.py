@@ -13,8 +13,6 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
-__all__: list[str] = []
-
 MAX_HASHED_BYTES = 100_000_000
 MAX_HASHED_FILES = 1000
 """The content of more bytes or files than this gets no digest."""

@@ -12,8 +12,6 @@ from pathlib import Path
 
 from tokenmill.errors import FormatError
 
-__all__ = ["refuse_pointer", "refuse_pointer_file"]
-
 _SIGNATURE = b"version https://git-lfs.github.com/spec/"
 
 

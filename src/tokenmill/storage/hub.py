@@ -27,20 +27,6 @@ from tokenmill.storage.names import FileInfo
 from tokenmill.storage.web import WebFile
 from tokenmill.storage.web_client import Access, Refusal, WebClient
 
-__all__ = [
-    "HubPath",
-    "HubStore",
-    "cached_file",
-    "cached_model",
-    "find_model",
-    "fixed_folder",
-    "import_library",
-    "is_listed",
-    "is_offline",
-    "note_cached_commit",
-    "probe_file",
-]
-
 _URL = re.compile(r"hf://(datasets/)?([^/@]+/[^/@]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")
 _NEXT_PAGE = re.compile(r'<([^>]+)>\s*;\s*rel="next"')
 _LOGIN = "hf auth login, or export HF_TOKEN=TOKEN (or secrets: {HF_TOKEN: FILE} in the site's file)"

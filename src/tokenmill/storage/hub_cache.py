@@ -19,20 +19,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-__all__ = [
-    "find_cached_file",
-    "is_commit",
-    "read_alias",
-    "read_blob_sizes",
-    "read_commit",
-    "read_listing",
-    "snapshot_folder",
-    "url_of_snapshot",
-    "write_alias",
-    "write_commit",
-    "write_listing",
-]
-
 _SNAPSHOT = re.compile(r".*/models--([^/]+)/snapshots/([0-9a-f]{40})(/.*)?")
 
 

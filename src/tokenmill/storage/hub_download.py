@@ -25,8 +25,6 @@ from tokenmill.storage.hub import HubPath, HubStore, cached_file, import_library
 from tokenmill.storage.model_files import choose_weights, is_description, read_weight_map, whole_name
 from tokenmill.storage.web_client import WebClient
 
-__all__ = ["HubModel", "download_file"]
-
 _CHECKPOINT_INDEX = "index.json"
 _MAX_SHOWN = 8
 _FULL_DISK = re.compile("No space left on device|Disk quota exceeded")

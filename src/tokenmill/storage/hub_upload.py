@@ -27,8 +27,6 @@ from tokenmill.errors import ConfigError, InputError, NetworkError, TokenmillErr
 from tokenmill.storage.hub import HubPath, import_library
 from tokenmill.storage.retries import Backoff, read_retry_after
 
-__all__ = ["FILES_PER_COMMIT", "HubUpload"]
-
 FILES_PER_COMMIT = 100
 MAX_COMMITS_PER_HOUR = 120
 """The maximum commits per hour. The Hub allows 128, and the rest is left to the repository's owner."""

@@ -13,8 +13,6 @@ from tokenmill.errors import StorageError
 from tokenmill.storage import lookup, sharing
 from tokenmill.storage.names import FileInfo
 
-__all__ = ["create", "fix_of", "publish", "sync_folder", "unlink", "write_partial"]
-
 
 def fix_of(error: OSError) -> str:
     """Return a suggested fix for a file system error, or an empty string if there is none."""

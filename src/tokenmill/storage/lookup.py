@@ -17,8 +17,6 @@ from typing import BinaryIO, TypeVar
 from tokenmill.base import system
 from tokenmill.storage import confinement
 
-__all__ = ["exists", "list_folder", "modified_at", "read_file", "refresh", "retried", "server_time"]
-
 T = TypeVar("T")
 _MISSING_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
 _MAX_STALE_HANDLES = 3

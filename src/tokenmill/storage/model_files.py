@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.errors import FormatError
 
-__all__ = ["LAYOUTS", "choose_weights", "is_description", "read_weight_map", "whole_name"]
-
 LAYOUTS = (
     ("model.safetensors.index.json", "model.safetensors"),
     ("pytorch_model.bin.index.json", "pytorch_model.bin"),

@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass, field
 
-__all__ = ["FileInfo", "FileRange", "Upload", "bucket_and_key"]
-
 # The names of files and folders in a run folder. Other modules import them rather than spelling them out.
 # They are in this layer because ``sharing`` chooses a file's mode by its name.
 OBJECTS = "objects"

@@ -12,8 +12,6 @@ from urllib.parse import unquote
 
 from tokenmill.errors import InputError
 
-__all__ = ["is_description", "plain_url"]
-
 _DESCRIPTIONS = re.compile(
     r"readme\.md|licen[cs]e(\.(?!csv|tsv|jsonl|ndjson|parquet|arrow|xlsx)\w+)?"
     r"|dataset_infos?\.json|dataset_dict\.json|state\.json|cache-[0-9a-f]+\.arrow"

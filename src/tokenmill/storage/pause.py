@@ -12,8 +12,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-__all__ = ["ACTIVE_PAUSES", "SharedPause"]
-
 _MAX_JITTER_SHARE = 0.5
 """The maximum random extension of a pause, as a share of its length.
 

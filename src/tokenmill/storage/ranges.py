@@ -19,8 +19,6 @@ from typing import Any, BinaryIO, Protocol
 from tokenmill.errors import InputError, NetworkError, StorageError
 from tokenmill.storage.versions import FileState, size_of, tag_of
 
-__all__ = ["BLOCK_BYTES", "Blocks", "Check", "OpenedFile", "RangeReader", "RangeSource", "input_errors"]
-
 BLOCK_BYTES = 1 << 16
 _MAX_CACHED_BLOCKS = 256
 _MAX_GAP_BYTES = 8 << 20

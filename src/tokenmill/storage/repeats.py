@@ -14,8 +14,6 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
-__all__ = ["RepeatedGets"]
-
 _EVENT = "before-sign.s3.GetObject"
 _PER_REQUEST_HEADERS = ("range", "authorization", "amz-sdk-", "x-amz-date", "x-amz-security-token")
 """The prefixes of the headers that belong to a single request, and so are not copied."""

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from email.message import Message
 
-__all__ = ["Backoff", "parse_http_date", "read_retry_after"]
 
 _MAX_EXPONENT = 64
 """The cap on the backoff's exponent, which would otherwise overflow after some hundred failures."""

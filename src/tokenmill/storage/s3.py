@@ -35,8 +35,6 @@ from tokenmill.storage.client import Client, RefusedError
 from tokenmill.storage.files import NONCE, SHA256, S3Reader, S3Writer, md5_of, state_of
 from tokenmill.storage.names import FileInfo, FileRange, Upload, bucket_and_key
 
-__all__ = ["S3Store", "connect"]
-
 _UNSUPPORTED_STATUSES = {400, 405, 501}
 """HTTP statuses with which a store rejects a feature that it lacks, such as conditional PUTs."""
 _MAX_GET_BYTES = 64 << 20

@@ -26,8 +26,6 @@ import stat
 from tokenmill.storage import lookup
 from tokenmill.storage.names import JOB_YAML, OBJECTS, PICKLES, RECORD_JSON, RUN_JSON
 
-__all__ = ["make_folders", "missing_permission", "share_file", "user_name"]
-
 _RUN_MARKER_FILE = ".private-records"
 _MARKER_FILE = ".shared-with-group"
 _FOLDER_BITS = stat.S_IRWXG | stat.S_ISGID

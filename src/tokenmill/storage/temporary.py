@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-__all__: list[str] = []
-
 _MAX_REMOVAL_ATTEMPTS = 5
 
 

@@ -19,8 +19,6 @@ from dataclasses import dataclass
 from tokenmill.errors import InputChangedError
 from tokenmill.storage.names import FileInfo
 
-__all__ = ["FileState", "size_of", "tag_of", "version_until"]
-
 _UNTIL = "until"
 _CHECKSUM = " sha256:"
 

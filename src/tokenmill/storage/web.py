@@ -16,8 +16,6 @@ from tokenmill.storage.retries import parse_http_date
 from tokenmill.storage.versions import FileState, tag_of
 from tokenmill.storage.web_client import BROKEN, Access, Retries, WebClient
 
-__all__ = ["WebFile", "WebStore"]
-
 # Captures the first byte, the last byte and the file's size from a header such as "bytes 0-99/1000".
 _CONTENT_RANGE = re.compile(r"bytes\s+(?:(\d+)-(\d+)|\*)/(\d+|\*)")
 _MAX_SKIPPED_BYTES = 1 << 28

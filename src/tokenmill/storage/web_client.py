@@ -26,8 +26,6 @@ from tokenmill.storage.network.transport import HttpRoute
 from tokenmill.storage.pause import ACTIVE_PAUSES
 from tokenmill.storage.retries import Backoff, parse_http_date, read_retry_after
 
-__all__ = ["BROKEN", "Access", "Refusal", "Retries", "WebClient", "seconds_of"]
-
 BROKEN = (OSError, http.client.HTTPException)
 """The exception types that a failed or broken connection raises."""
 _DEADLINE_SECONDS = 360.0

@@ -3,5 +3,3 @@
 executors   ``ExecutorContract``, the tests that every executor must pass
 jobs        the small recipe that those tests run
 """
-
-__all__: list[str] = []

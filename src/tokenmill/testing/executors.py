@@ -18,8 +18,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.testing.jobs import LEFT_WAITING, make_recipe
 
-__all__ = ["ExecutorContract"]
-
 
 def _checksums(run: Path) -> dict[str, str]:
     """Return the checksum of every output of a run, by job and name."""

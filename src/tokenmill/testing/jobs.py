@@ -12,8 +12,6 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding, Task
 
-__all__ = ["LEFT_WAITING", "JobConfig", "make_recipe", "run_array", "run_count", "run_gang"]
-
 LEFT_WAITING = "the executor has neither started the other rank nor killed this one"
 """The error message of a rank that has waited in vain for the other rank of its gang."""
 _WAIT_SECONDS = 120.0

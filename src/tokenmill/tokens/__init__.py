@@ -31,5 +31,3 @@ Sample order:
 >>> [mixture.locate(index).source for index in range(8)].count("code")
 2
 """
-
-__all__: list[str] = []

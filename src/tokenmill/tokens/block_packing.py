@@ -28,8 +28,6 @@ from tokenmill.tokens.packing import cut, fit_pieces
 from tokenmill.tokens.ranges import NUM_READERS, map_reads
 from tokenmill.tokens.shards import TokenSource, count_documents, document_borders
 
-__all__ = ["BlockPacking", "is_large"]
-
 _MAX_WHOLE_PIECES = 200_000
 """Above this estimated number of document pieces in all shards, packing in advance is too slow."""
 _BLOCK_DOCUMENTS = 2048

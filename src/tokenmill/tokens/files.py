@@ -27,8 +27,6 @@ from tokenmill.tokens.special import (
 )
 from tokenmill.tokens.tokenizer import Tokenizer, preload_tokenizer
 
-__all__ = ["File", "load_gguf_tokenizer", "load_tokenizer"]
-
 _MAX_PRELOADED_BYTES = 12_000_000
 """Larger tokenizer files are not preloaded.
 

@@ -36,8 +36,6 @@ from tokenmill.tokens.files import load_tokenizer, plain_name
 from tokenmill.tokens.ranges import RangedFile, open_ranges
 from tokenmill.tokens.special import ADDED_NAME, COMPANIONS, PIECES_NAME, TOKENIZER_NAME, parse_companion
 
-__all__ = ["Declaration", "IdLayout", "is_foreign", "read_layout", "split_input"]
-
 SHARD_MAGIC = b"TMTOKENS"
 MEGATRON_MAGIC = b"MMIDIDX\x00\x00"
 MEGATRON_HEADER = struct.Struct("<9sQBQQ")

@@ -14,8 +14,6 @@ from numpy.typing import NDArray
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.tokens.foreign import Declaration, declaration_fix, read_array, read_layout
 
-__all__ = ["ForeignIds"]
-
 _NUM_SAMPLED_IDS = 4096
 _NUM_SAMPLED_DOCUMENTS = 16
 _MIN_IDS_FOR_WIDTH_CHECK = 64

@@ -10,8 +10,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-__all__ = ["BYTE_LEVEL", "RULES", "PreTokenizerRule"]
-
 BYTE_LEVEL: Mapping[str, Any] = MappingProxyType(
     {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
 )

@@ -10,8 +10,6 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
-__all__: list[str] = []
-
 SPACE = "\u2581"
 """The character that stands in for a space in SentencePiece's tokens."""
 NORMAL = 1

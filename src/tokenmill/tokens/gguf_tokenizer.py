@@ -16,8 +16,6 @@ from tokenmill.tokens import gguf_sentencepiece
 from tokenmill.tokens.gguf_rules import BYTE_LEVEL, RULES
 from tokenmill.tokens.special import CONFIG_NAME, END_TOKENS, GENERATION_NAME, TOKENIZER_NAME
 
-__all__: list[str] = []
-
 
 class GgufTokenType(enum.IntEnum):
     """GGUF token types."""

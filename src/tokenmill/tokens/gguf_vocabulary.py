@@ -14,8 +14,6 @@ from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES
 from tokenmill.tokens.gguf_tokenizer import GgufTokenType
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["vocabulary"]
-
 _GEMMA4 = "gemma4"
 _SPLIT_AT_SPACES = {
     "type": "Split",

@@ -15,8 +15,6 @@ from typing import NamedTuple
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 MAX_SLOTS = 1 << 18
 """Maximum length of a slot table. Weights that need more are rounded, or use a ``ShareTree``."""
 _MAX_DENOMINATOR = 1_000_000

@@ -8,8 +8,6 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-__all__: list[str] = []
-
 T = TypeVar("T")
 _POLL_SECONDS = 0.1
 _GRACE_SECONDS = 1.0

@@ -28,8 +28,6 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.foreign import MEGATRON_HEADER, MEGATRON_MAGIC, MEGATRON_TYPES
 from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard
 
-__all__ = ["MegatronExportConfig", "MegatronImportConfig", "run_export", "run_import"]
-
 _SMALL_VOCAB = 65_500
 """Megatron stores the ids of smaller vocabularies as uint16."""
 _BLOCK_TOKENS = 1 << 24

@@ -39,8 +39,6 @@ from tokenmill.tokens.provenance import MergedChunk, ProvenanceWriter
 from tokenmill.tokens.shards import ShardOutput, ShardSink, TokenShard, open_shards
 from tokenmill.tokens.shuffling import key_of, permutation
 
-__all__ = ["ShardMergeConfig", "run", "run_chunks", "run_order"]
-
 Array = NDArray[np.int64]
 _FORMAT = 1
 """Format version of the chunk files and the order file."""

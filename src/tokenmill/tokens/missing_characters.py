@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-__all__: list[str] = []
-
 
 def measure_dropped_share(backend: Any, texts: Iterable[str]) -> float:
     """Return the share of the texts that a ``tokenizers.Tokenizer`` drops.

@@ -16,8 +16,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.tokens.interleaving import interleave
 from tokenmill.tokens.shuffling import SourceOrder, epoch_key
 
-__all__ = ["Location", "StagedMixture"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Location:

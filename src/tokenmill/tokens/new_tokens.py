@@ -16,8 +16,6 @@ from tokenmill.errors import ConfigError, FormatError, VersionError
 from tokenmill.tokens.special import CONFIG_NAME, GENERATION_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ADD_TOKENS_FIX", "GrownTokenizer", "NewTokens", "add_tokens", "show_tokens"]
-
 ADD_TOKENS_FIX = (
     "to give a model more tokens, keep its own tokenizer and --set 'new_tokens.tokens=[TOKEN, TOKEN]'"
 )

@@ -24,16 +24,6 @@ from tokenmill.tokens.shards import TokenShard, has_cut_document, list_foreign_l
 from tokenmill.tokens.special import END_TOKEN
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "Vocabulary",
-    "check_same",
-    "grown_tokenizer_at",
-    "has_entry",
-    "new_tokens_of",
-    "shards_at",
-    "tokenizer_at",
-]
-
 # Beyond this many shards only a sample is checked, so that planning stays fast. The job checks them all.
 _MAX_LOCAL_SHARDS = 20_000
 _MAX_REMOTE_SHARDS = 256  # each costs a request

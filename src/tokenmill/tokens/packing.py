@@ -20,8 +20,6 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Array", "BestFitPacking", "pack"]
-
 Array = NDArray[np.int64]
 _Piece = TypeVar("_Piece")
 _INDEX_BITS = 32

@@ -15,16 +15,6 @@ from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "Conversation",
-    "check_text_length",
-    "conversation_ids",
-    "prompt_ids",
-    "templated_ids",
-    "templated_message",
-    "text_ids",
-]
-
 Conversation = Sequence[Mapping[str, Any]]
 _PIECE_CHARS = 1 << 15
 """The number of characters that the length check encodes at a time."""

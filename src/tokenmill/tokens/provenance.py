@@ -35,8 +35,6 @@ from numpy.typing import NDArray
 from tokenmill.errors import FormatError
 from tokenmill.tokens.shuffling import permute
 
-__all__ = ["DocumentOrigin", "OriginFinder", "OriginTable", "ProvenanceWriter"]
-
 _ENTRY = struct.Struct("<16sQQ")
 _BLOCK_END = struct.Struct("<QQ")
 _COUNT_BYTES = 8

@@ -23,8 +23,6 @@ from tokenmill import storage
 from tokenmill.errors import StorageError
 from tokenmill.storage.names import FileRange
 
-__all__ = ["MAX_CACHED_BYTES", "MAX_MAPS", "NUM_READERS", "RangedFile", "map_reads", "open_ranges"]
-
 MAX_MAPS = 64
 """Maximum number of local files that stay mapped. Each map holds a file descriptor."""
 MAX_CACHED_BYTES = 32 << 20

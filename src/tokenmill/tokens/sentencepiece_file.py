@@ -30,8 +30,6 @@ from tokenmill.tokens.special import (
 )
 from tokenmill.tokens.tokenizer import tokenizers_package
 
-__all__: list[str] = []
-
 _TIKTOKEN = re.compile(rb"[A-Za-z0-9+/]+=* \d+\r?\n")
 """A line of a tiktoken vocabulary, which some models also name ``tokenizer.model``."""
 

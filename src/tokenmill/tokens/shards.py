@@ -44,19 +44,6 @@ try:
 except ImportError:  # the base install writes shards too
     import zlib
 
-__all__ = [
-    "ShardOutput",
-    "ShardSink",
-    "TokenShard",
-    "TokenSource",
-    "check_tokenizer",
-    "document_at",
-    "document_borders",
-    "list_origin_tables",
-    "open_shards",
-    "read_footers",
-    "read_vocab_size",
-]
 
 FORMAT_VERSION = 3
 _PLAIN_VERSION = 2

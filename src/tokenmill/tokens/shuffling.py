@@ -10,8 +10,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-__all__: list[str] = []
-
 _ROUNDS = 4  # Luby and Rackoff 1988: four rounds make a strong pseudo-random permutation
 _MASK = (1 << 64) - 1
 _MIN_GROUPS = 1024

@@ -24,21 +24,6 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.prelude import add_prelude, split_prelude
 
-__all__ = [
-    "ADDED_NAME",
-    "COMPANIONS",
-    "CONFIG_NAME",
-    "END_TOKEN",
-    "END_TOKENS",
-    "GENERATION_NAME",
-    "PIECES_NAME",
-    "TEMPLATE_NAME",
-    "TOKENIZER_NAME",
-    "SpecialTokens",
-    "parse_companion",
-    "token_ids",
-]
-
 END_TOKEN = "<|endoftext|>"  # noqa: S105 - a token of text, no password
 END_TOKENS = (END_TOKEN, "</s>", "<|end_of_text|>", "<eos>")
 """Names of the token that ends a document: GPT-2 and Qwen, Llama 2 and Mistral, Llama 3, Gemma."""

@@ -43,8 +43,6 @@ from tokenmill.tokens.interruptible import interruptible
 from tokenmill.tokens.missing_characters import measure_dropped_share
 from tokenmill.tokens.special import END_TOKEN, companions, read_special
 
-__all__ = ["END_TOKEN", "MAX_TRAINED_WORD", "Tokenizer", "TrainOptions", "tokenizers_package", "train"]
-
 # Qwen2's pre-tokenizer: a word takes at most one leading symbol; the rule for digits is a parameter.
 _WORDS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|{numbers}"

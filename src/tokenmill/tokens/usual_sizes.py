@@ -1,7 +1,5 @@
 """Typical numbers of bytes per token, for estimates that are made without a tokenizer."""
 
-__all__ = ["BYTES_PER_TOKEN"]
-
 BYTES_PER_TOKEN = 4
 """Bytes per token of English text (one byte per character), with a published model's tokenizer.
 

@@ -23,5 +23,3 @@ These are the main modules. None of them imports one that is on an earlier line.
 >>> learning_rate(schedule, 50), learning_rate(schedule, 100)
 (0.0005, 0.001)
 """
-
-__all__: list[str] = []

@@ -19,12 +19,10 @@ from torch.nn import functional
 from tokenmill.kernels.cross_entropy import ROW_PADDING, linear_softmax
 from tokenmill.parallel.collectives import broadcast
 from tokenmill.training.learner import Learner
-from tokenmill.training.loader import Window
 from tokenmill.training.optimization.optimizer import AdamW
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
+from tokenmill.training.streams import Window
 from tokenmill.training.trainer_config import BIGRAM_ROWS
-
-__all__ = ["Bigrams", "fit_bigrams", "load_bigrams"]
 
 _DISCOUNT = 0.75
 """The absolute discount of Kneser-Ney smoothing."""

@@ -8,8 +8,6 @@ from tokenmill.training.custom.callbacks import Callbacks, FinishedStep, Pending
 from tokenmill.training.custom.steps import Edit
 from tokenmill.training.learner import Learner, StepResult
 
-__all__: list[str] = []
-
 
 class CallbackCalls:
     """Calls a training run's callbacks before and after each optimizer update.

@@ -11,8 +11,6 @@ from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.parallel.devices import takes_gpu_paths, threads
 from tokenmill.training.trainer_config import MatmulPrecision
 
-__all__ = ["collecting_together", "compute_settings"]
-
 _PRECISIONS: Mapping[MatmulPrecision, str] = MappingProxyType(
     {"exact": "highest", "tf32": "high", "bfloat16": "medium"}
 )

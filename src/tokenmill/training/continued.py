@@ -55,8 +55,6 @@ from tokenmill.training.schedules.batch import parse_tokens
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
-__all__ = ["ContinuedConfig", "run"]
-
 _GENERAL = "general"
 _GENERAL_HELDOUT = "general_heldout"
 _KEY = "config.trainer"

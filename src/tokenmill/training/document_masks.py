@@ -10,8 +10,6 @@ from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences
 from tokenmill.models.attention import Attend
 from tokenmill.training.loader import document_lengths
 
-__all__: list[str] = []
-
 
 def attend_within_documents(documents: Tensor, window: int, device: torch.device) -> tuple[Attend, Attend]:
     """Return two attention functions that stay within documents: without and with a sliding window."""

@@ -41,12 +41,9 @@ from tokenmill.executors.gangs.flight_recorder import start_flight_recorder
 from tokenmill.executors.gangs.roll_call import spans_nodes, stop_check
 from tokenmill.parallel.addresses import Address, Route, find_routes, list_addresses
 from tokenmill.parallel.collectives import FileStore, Store, World, all_reduce
-from tokenmill.parallel.devices import choose_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.rendezvous import store_file, wait_for_ranks
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
-
-__all__ = ["RENDEZVOUS", "check_sum", "choose_device", "connect"]
 
 RENDEZVOUS = "rendezvous"
 """Key under which rank 0 publishes its addresses, with the store's file or port."""

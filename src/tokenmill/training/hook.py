@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.reporting.telemetry import Number, Tracker
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__ = ["Hook"]
-
 
 class Hook(Protocol):
     """Callback that inspects the model between training steps, called by all ranks together."""

@@ -12,8 +12,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.trainer_config import INITIAL_OUTPUT, TrainerConfig
 
-__all__: list[str] = []
-
 
 def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping[str, Any]]) -> None:
     """Publish the last checkpoint, the permanent checkpoints and the logged metrics as job outputs."""

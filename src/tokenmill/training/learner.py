@@ -33,7 +33,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.saving import LocalTensor, local_buffers, local_state, local_tensors
 from tokenmill.training.custom.losses import Objective
 from tokenmill.training.custom.trial import measure_losses
-from tokenmill.training.loader import Batch, Loader, Stream, document_lengths
+from tokenmill.training.loader import Batch, Loader, document_lengths
 from tokenmill.training.optimization.fp8 import use_fp8
 from tokenmill.training.optimization.guard import GuardConfig, Verdict
 from tokenmill.training.optimization.mup import factors_to_compose, optimizer_for
@@ -46,9 +46,8 @@ from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.lr import LearningRateSchedule
 from tokenmill.training.step_clock import StepClock
+from tokenmill.training.streams import Stream
 from tokenmill.training.trainer_config import TrainerConfig
-
-__all__ = ["Learner", "StepResult", "build_learner"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,8 +21,6 @@ from tokenmill.tokens.mixture import USUAL_ORDER, OrderOptions, StagedMixture
 from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.training.streams import DocumentStream, Stream, Window
 
-__all__ = ["Batch", "Loader", "Stream", "Window"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class MTPTargets:

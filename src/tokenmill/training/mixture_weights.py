@@ -18,8 +18,6 @@ from tokenmill.tokens.shards import open_shards
 from tokenmill.training.samples.sources import by_folder, folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["INPUT", "weighted"]
-
 INPUT = "weights"
 _SLACK = 1.01
 """Factor by which a source may exceed ``max_epochs``, because weights and step counts are rounded."""

@@ -26,8 +26,6 @@ from tokenmill.parallel.linear import sink_of
 from tokenmill.parallel.tensor_parallel import enter
 from tokenmill.training.loader import MTPTargets
 
-__all__: list[str] = []
-
 
 def shift_targets(inputs: Tensor, labels: Tensor, documents: Tensor | None, depth: int) -> MTPTargets:
     """Return the targets of one depth, counted from 0, for whole sequences [B, S] on the CPU.

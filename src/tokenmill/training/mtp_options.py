@@ -5,8 +5,6 @@ Unlike ``mtp_loss``, this module does not import torch, so configs and plans can
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 MTP_WEIGHT = 0.1
 """Default weight of the loss of multi-token prediction, as in Megatron-LM and Nemotron 3."""
 

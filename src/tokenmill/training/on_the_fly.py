@@ -20,7 +20,7 @@ from tokenmill.errors import FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker, continues, estimator
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-from tokenmill.tokens.tokenizer import END_TOKEN
+from tokenmill.tokens.special import END_TOKEN
 from tokenmill.training.checkpointing.previous_run import continued_step
 from tokenmill.training.option_effects import fixed
 from tokenmill.training.planning.checks import check_training
@@ -29,8 +29,6 @@ from tokenmill.training.planning.sizing import sized_unless_begun
 from tokenmill.training.trainer import ports_of_training
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train
-
-__all__ = ["OnTheFlyConfig", "run"]
 
 
 @dataclass(frozen=True, kw_only=True)

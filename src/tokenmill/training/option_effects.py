@@ -23,8 +23,6 @@ import dataclasses
 from types import MappingProxyType
 from typing import Any, Literal, TypeVar, cast
 
-__all__: list[str] = []
-
 Effect = Literal["execution", "measurement", "learning", "fixed"]
 T = TypeVar("T")
 _EFFECT = "tokenmill.effect"

@@ -17,8 +17,6 @@ from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import local_ranges, shrink_count
 from tokenmill.parallel.schedule import PipelineSchedule, make, split_layers
 
-__all__ = ["ParallelConfig", "Recompute", "ShardingKind", "check"]
-
 Recompute = Literal["none", "selective", "full"]
 ShardingKind = Literal["none", "optimizer", "gradients", "parameters"]
 """The level of model state that data parallel ranks shard. The values are ZeRO stages 0 to 3."""

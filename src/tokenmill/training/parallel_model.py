@@ -20,24 +20,18 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from tokenmill.kernels.attention import (
-    ScoreOptions,
-    Spans,
-    attention_with_lse,
-    sinks_gradient,
-    soft_capped_backward,
-)
-from tokenmill.kernels.attention_masks import document_spans, packed_sequences
+from tokenmill.kernels.attention import ScoreOptions, attention_with_lse, sinks_gradient, soft_capped_backward
+from tokenmill.kernels.attention_masks import Spans, document_spans, packed_sequences
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.checking.fast_paths import is_off, is_on, turned_off
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.matmuls.wide import passes_wide_check
-from tokenmill.models.attention import ForwardContext, WithinDocuments
+from tokenmill.models.attention import BlockWrapper, ForwardContext, WithinDocuments
 from tokenmill.models.experts import Experts
 from tokenmill.models.parameters import allocate, draw_shards, fill_buffers, initialise, placements, set_dtype
 from tokenmill.models.rope import all_tables
 from tokenmill.models.stage_boundary import StageBoundary
-from tokenmill.models.transformer import BlockWrapper, Transformer, with_shared_parts
+from tokenmill.models.transformer import Transformer, with_shared_parts
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.context_parallel import Kernels, local_positions, ring_attention, take_local
@@ -65,8 +59,6 @@ from tokenmill.training.mtp_options import MTP_WEIGHT
 from tokenmill.training.parallel_config import ParallelConfig
 from tokenmill.training.recompute import block_runner, only_for
 from tokenmill.training.torch_setup import allow_varying_sizes, check_compiler, skip_triton_hash
-
-__all__ = ["ParallelModel"]
 
 
 class LossFunction(Protocol):

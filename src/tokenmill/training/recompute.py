@@ -19,13 +19,10 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.utils import checkpoint as recomputation
 
 from tokenmill.base.internals import has_internal
-from tokenmill.kernels.cpu.memory import release_freed_memory
-from tokenmill.models.attention import ForwardContext
+from tokenmill.base.jit.memory import release_freed_memory
+from tokenmill.models.attention import BlockWrapper, ForwardContext
 from tokenmill.models.experts import Experts
-from tokenmill.models.transformer import BlockWrapper
 from tokenmill.training.parallel_config import Recompute
-
-__all__: list[str] = []
 
 _Context = contextlib.AbstractContextManager[Any]
 _Part = Callable[..., Tensor]

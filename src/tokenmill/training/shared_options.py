@@ -17,8 +17,6 @@ from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.option_effects import execution, fixed, learning, list_execution_options, measurement
 from tokenmill.training.parallel_config import ParallelConfig
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ComputeOptions:

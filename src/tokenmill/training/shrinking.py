@@ -12,8 +12,6 @@ from tokenmill.models.presets import PRESETS
 from tokenmill.models.shrinking import SIZE_OPTIONS, shrink_model
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _SET_OPTIONS = (
     "seq_len",
     "batch_size",

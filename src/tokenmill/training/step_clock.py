@@ -8,8 +8,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-__all__: list[str] = []
-
 _WINDOW_SECONDS = 60.0
 _MIN_POINTS = 4
 """Steps needed before the remaining time is estimated."""

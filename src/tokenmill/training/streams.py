@@ -27,8 +27,6 @@ from tokenmill.tokens.block_packing import BlockPacking, is_large
 from tokenmill.tokens.packing import pack
 from tokenmill.tokens.shards import TokenSource, document_borders
 
-__all__ = ["IN_BLOCKS", "ShardSpan", "Stream", "Window", "build_stream"]
-
 IN_BLOCKS = "packs_in_blocks"
 """Checkpoint key that records whether ``best_fit`` packs large inputs in blocks.
 

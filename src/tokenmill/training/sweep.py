@@ -15,8 +15,6 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["SweepConfig", "run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SweepConfig:

@@ -14,8 +14,6 @@ from tokenmill.base.internals import has_internal
 from tokenmill.errors import ConfigError
 from tokenmill.kernels.checking.fast_paths import in_plain_mode
 
-__all__: list[str] = []
-
 _COMPILERS = ("g++", "clang++", "c++")
 
 

@@ -43,8 +43,6 @@ from tokenmill.training.planning.sizing import sized
 from tokenmill.training.samples.sources import folders_as_inputs, list_divided, with_folders
 from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT, TrainerConfig
 
-__all__ = ["ports_of_training", "run"]
-
 
 def ports_of_training(
     config: TrainerConfig, *, allow_folders: bool = False, allow_weights: bool = False

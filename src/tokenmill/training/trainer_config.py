@@ -29,15 +29,6 @@ from tokenmill.training.schedules.mixture import Share, mixture_stages
 from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.shrinking import ModelChoice, choose_tiny_model, count_smoke_steps
 
-__all__ = [
-    "BIGRAM_ROWS",
-    "SIZED_SECTIONS",
-    "SIZE_INPUT",
-    "MatmulPrecision",
-    "TrainerConfig",
-    "parse_step_range",
-]
-
 MatmulPrecision = Literal["exact", "tf32", "bfloat16"]
 BIGRAM_ROWS = 512
 """Number of tokens whose bigram counts are fitted in one step of the bigram initialisation."""

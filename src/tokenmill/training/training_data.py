@@ -29,7 +29,7 @@ from tokenmill.training.checkpointing.previous_run import find_previous_run
 from tokenmill.training.checkpointing.resumed import open_resumed
 from tokenmill.training.checkpointing.start_model import StartModel, find_start_model
 from tokenmill.training.learner import Learner
-from tokenmill.training.loader import Loader, Stream
+from tokenmill.training.loader import Loader
 from tokenmill.training.parallel_config import check
 from tokenmill.training.samples.positions import (
     SOURCE_DIGESTS,
@@ -44,10 +44,8 @@ from tokenmill.training.samples.positions import (
     find_shuffle_len,
 )
 from tokenmill.training.schedules.mixture import mixture_stages
-from tokenmill.training.streams import IN_BLOCKS, ShortStream, TokenStream, build_stream
+from tokenmill.training.streams import IN_BLOCKS, ShortStream, Stream, TokenStream, build_stream
 from tokenmill.training.trainer_config import TrainerConfig
-
-__all__ = ["TrainingData", "gather_footers", "shared_shards"]
 
 _MIN_SHARED_SHARDS = 64
 """With at least this many remote shards, the ranks split the work of reading the shards' footers."""

@@ -60,8 +60,6 @@ from tokenmill.training.training_monitor import TrainingMonitor
 from tokenmill.training.training_state import TrainingState
 from tokenmill.training.weight_outputs import publish_ema
 
-__all__ = ["Opener", "train"]
-
 Opener = Callable[[str, Sequence[Piece]], Sequence[TokenSource]]
 """A function that takes an input's name and files, and returns their sources of tokens in order."""
 

@@ -25,8 +25,6 @@ from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 from tokenmill.training.training_state import TrainingState
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingMonitor:

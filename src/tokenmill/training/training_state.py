@@ -26,7 +26,7 @@ from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.starts import TrainingStart, record_start
+from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, record_start
 from tokenmill.training.checkpointing.branch import check_branch, check_continuation
 from tokenmill.training.checkpointing.checkpointer import (
     Checkpointer,
@@ -35,12 +35,7 @@ from tokenmill.training.checkpointing.checkpointer import (
     load_weights,
 )
 from tokenmill.training.checkpointing.masters import load_masters
-from tokenmill.training.checkpointing.previous_run import (
-    ANCESTORS,
-    PreviousRun,
-    find_previous_run,
-    find_successor,
-)
+from tokenmill.training.checkpointing.previous_run import PreviousRun, find_previous_run, find_successor
 from tokenmill.training.checkpointing.resumed import (
     DATA_COUNTER,
     inherit_records,
@@ -64,8 +59,6 @@ from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 from tokenmill.training.weight_outputs import write_initial
-
-__all__: list[str] = []
 
 _COPY_SHARE = 0.5
 """Share of a task's memory that the copy for a background save may take."""

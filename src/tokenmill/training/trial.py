@@ -19,11 +19,9 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.reporting.telemetry import Throttle
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.learner import Learner, build_learner
-from tokenmill.training.loader import Stream
+from tokenmill.training.streams import Stream
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData, open_pieces
-
-__all__ = ["Trial", "measure_speed", "run_trial"]
 
 _MIN_TIMED_STEPS = 3
 

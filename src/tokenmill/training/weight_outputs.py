@@ -19,8 +19,6 @@ from tokenmill.training.learner import Learner
 from tokenmill.training.optimization.weights import EMA_KIND
 from tokenmill.training.trainer_config import EMA_OUTPUT, INITIAL_OUTPUT
 
-__all__: list[str] = []
-
 _EMA_PREFIX = f"optimizer.{EMA_KIND}."
 """Start of the names under which a checkpoint stores the moving averages."""
 

@@ -9,9 +9,10 @@ import torch
 from tools.lib.alignment_jobs import METHODS, VOWELS, Ladder, metrics_of, run_task, task_of
 
 from tokenmill.alignment.reinforcement.diagnosis import ScoredBatch, describe_rewards, list_turns
-from tokenmill.alignment.reinforcement.episodes import Episode
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import Episode
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
-from tokenmill.alignment.reinforcement.rewards import RewardSample, name_terms
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample
+from tokenmill.alignment.reinforcement.rewards import name_terms
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.views.episodes import render_episodes
 from tokenmill.config.values import build, plain

@@ -31,7 +31,8 @@ from tokenmill.alignment.reinforcement.calculator import calculate
 from tokenmill.alignment.reinforcement.environments import EnvironmentConfig, schema_of
 from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpisode
-from tokenmill.alignment.reinforcement.rewards import FunctionReward, samples_of
+from tokenmill.alignment.reinforcement.reward_samples import samples_of
+from tokenmill.alignment.reinforcement.rewards import FunctionReward
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import alone

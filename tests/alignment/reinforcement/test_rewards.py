@@ -12,15 +12,9 @@ from served import serving
 from tools.lib.reward_forms import COMPLETIONS, RESPONSE_TEMPLATE, TEMPLATE, build_tokenizer
 
 from tokenmill.alignment.examples import Answer, Example
-from tokenmill.alignment.reinforcement.episodes import Episode
-from tokenmill.alignment.reinforcement.rewards import (
-    CheckerReward,
-    FunctionReward,
-    JudgeReward,
-    LengthReward,
-    RewardSample,
-    samples_of,
-)
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import Episode
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample, samples_of
+from tokenmill.alignment.reinforcement.rewards import CheckerReward, FunctionReward, JudgeReward, LengthReward
 from tokenmill.errors import ConfigError, EndpointError, InputError, TrainingError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.configs import EndpointConfig

@@ -12,13 +12,13 @@ import pytest
 from tokenmill.backends.slurm import executor as slurm
 from tokenmill.backends.slurm.commands import client as slurm_client
 from tokenmill.backends.slurm.scripts.script import ALLOWED, batch_script, chunks_of
+from tokenmill.base.system import start_time
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors.control.preview import PREVIEW_TOKEN
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.graph import identity_of
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
-from tokenmill.run_folder.leases import start_time
 
 GOLDEN = Path(__file__).parent / "golden"
 SITE = Site(

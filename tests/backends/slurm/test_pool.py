@@ -15,10 +15,10 @@ from tokenmill.backends.pool import memory, workers
 from tokenmill.backends.slurm.packing import pool
 from tokenmill.base import system
 from tokenmill.base.child_python import python_command
-from tokenmill.executors.array import MANY_TASKS
 from tokenmill.executors.control.postmortem import classify_losses, next_resources
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import Launch, record_intent
+from tokenmill.executors.leasing import MANY_TASKS
 from tokenmill.operations.cost import Prices, UsageTracker, usage_of
 from tokenmill.run_folder.evidence.failures import death_class
 from tokenmill.run_folder.graph import lay_out

@@ -20,7 +20,8 @@ from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, QueueFullError, SubmissionError
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.planning.forecast import JobSize, granted_resources
+from tokenmill.executors.demands import JobSize
+from tokenmill.executors.planning.forecast import granted_resources
 from tokenmill.executors.planning.shortages import (
     describe_refusals,
     describe_shortages,

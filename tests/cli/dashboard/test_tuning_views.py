@@ -11,7 +11,7 @@ import ledgers
 import pytest
 
 from tokenmill.alignment.configs import OfflineConfig
-from tokenmill.alignment.loop import Offline
+from tokenmill.alignment.offline import Offline
 from tokenmill.api.saved_command import SavedCommand, save_command
 from tokenmill.cli.dashboard.catalog import RunCatalog
 from tokenmill.cli.dashboard.query import Query

@@ -20,6 +20,7 @@ from tools.lib.office_files import (
 )
 
 from tokenmill.data.extraction.office.mail import read_eml, read_msg
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.office import (
     UnreadableDocumentError,
     office_worker,
@@ -27,7 +28,7 @@ from tokenmill.data.formats.office import (
     read_mbox,
     read_office,
 )
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.run_folder.jobs.job import Piece
 
 pytestmark = pytest.mark.not_quick  # the extraction process loads the extractor's kernels

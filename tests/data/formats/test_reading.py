@@ -3,7 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig, find_text
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig, find_text
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece

@@ -12,8 +12,9 @@ from fastwarc.stream_io import BrotliWriter
 from fastwarc.warc import ArchiveIterator
 
 from tokenmill.data.document import Document
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.data.formats.warc import Account, page_of
+from tokenmill.data.formats.warc import page_of
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.run_folder.jobs.job import Piece
 

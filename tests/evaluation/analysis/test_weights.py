@@ -9,7 +9,8 @@ from trained import TrainedModel, pieces_of
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.weights import WeightsConfig, WeightsVariant, run
 from tokenmill.run_folder.jobs.job import Piece
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig, run_export
+from tokenmill.training.checkpointing.pretrained import run_export
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
 
 def test_quantized_weights_are_smaller_with_nearly_the_same_perplexity(

@@ -8,7 +8,8 @@ import zlib
 
 import pytest
 
-from tokenmill.alignment.reinforcement.rewards import CheckerReward, RewardSample
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample
+from tokenmill.alignment.reinforcement.rewards import CheckerReward
 from tokenmill.errors import InputError
 from tokenmill.evaluation.grading.answers import judge
 from tokenmill.evaluation.grading.program_tests import Pairs, read_tests

@@ -12,10 +12,10 @@ import tokenizers
 from served import Handler, Server, serving
 
 from tokenmill.errors import ConfigError
-from tokenmill.evaluation.answer_records import score_problems
+from tokenmill.evaluation.answer_records import GenerateFn, score_problems
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.evaluator import check_questions
-from tokenmill.evaluation.generation import GenerateFn, local_generator
+from tokenmill.evaluation.generation import local_generator
 from tokenmill.evaluation.grading.diagnosis import counts_of, warnings_of
 from tokenmill.evaluation.grading.programs import chat_program
 from tokenmill.evaluation.grading.replies import answer_of

@@ -13,12 +13,12 @@ from entries import make_recipe
 
 from tokenmill import storage
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.base.system import machine_id, start_time
 from tokenmill.errors import IdentityError
 from tokenmill.executors.control import driver_lock as module
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.driver_lock import DriverLock, OutdatedPlanError, lock_run, newest_epoch
 from tokenmill.run_folder.graph import lay_out, write_run
-from tokenmill.run_folder.leases import machine_id, start_time
 from tokenmill.run_folder.reading import driver_of
 
 

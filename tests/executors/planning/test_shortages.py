@@ -7,7 +7,7 @@ import pytest
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
-from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.planning.shortages import describe_memory_shortages, describe_shortages
 from tokenmill.run_folder.jobs.job import Job, Resources
 

@@ -9,7 +9,8 @@ import yaml
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.errors import ConfigError
-from tokenmill.executors.planning.forecast import JobSize, granted_resources
+from tokenmill.executors.demands import JobSize
+from tokenmill.executors.planning.forecast import granted_resources
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
 from tokenmill.run_folder.jobs.plan import make_plan, sample

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from remote_inputs import DUMP, dump, read
 
-from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.references import task_limit
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.storage import FileInfo

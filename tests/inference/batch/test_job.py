@@ -21,8 +21,9 @@ from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest, read_rows, reject_incomplete, result_line
 from tokenmill.inference.batch.server import ServerConfig
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.ranks.rank_processes import RankProcesses
 from tokenmill.run_folder.jobs.job import Task, TaskStopped, Tolerance
 from tokenmill.run_folder.jobs.ports import ports_of

@@ -12,10 +12,11 @@ import torch
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, ScheduledSequence, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher, ScheduledSequence
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.pages import PAGE_SIZE, Pages, page_keys
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.speculation import DraftTokens
 from tokenmill.models.presets import preset

@@ -9,7 +9,8 @@ import torch
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 

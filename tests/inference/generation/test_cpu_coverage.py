@@ -12,7 +12,7 @@ from rounding import rounding_limit
 from tools.lib.published_configs import list_published, read_published, write_published
 
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation import cpu_decoder
 from tokenmill.inference.generation.cpu_coverage import REFUSED, TAKEN, find_refused_option, list_options
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
@@ -23,6 +23,7 @@ from tokenmill.models.huggingface.variants import decoder_config
 from tokenmill.models.presets import PRESETS
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.devices import threads
 from tokenmill.training.planning.scaling_rules import _WIDTHS, _model_of_width
 
 VOCAB_SIZE = 61

@@ -5,11 +5,12 @@ import torch
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput
 from tokenmill.kernels.cpu import machine_code
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.parallel.devices import threads
 
 SIZES = {
     "vocab_size": 80,

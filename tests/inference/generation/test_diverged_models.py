@@ -13,10 +13,10 @@ from tokenmill.errors import InputError
 from tokenmill.inference.api.scores import score_prompt
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.next_tokens import SequenceStep, sample_on_device, sample_on_host
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.inference.generation.sequences import SequenceState
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
 from tokenmill.inference.speculative.speculation import DraftTokens

@@ -10,7 +10,8 @@ from decoded_models import MODELS, SAMPLINGS, VOCAB, engine_of, generated
 
 from tokenmill.errors import InputError
 from tokenmill.inference.api.scores import score_between_steps, score_prompt
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads
 

@@ -13,7 +13,8 @@ from tokenmill.kernels.gptq import nearest
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
-from tokenmill.training.checkpointing.pretrained import ModelExportConfig, run_export
+from tokenmill.training.checkpointing.pretrained import run_export
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
 CONFIG = GptqConfig(bits=4, group_size=32, num_sequences=6, seq_len=12)
 

@@ -19,9 +19,9 @@ from tools.lib.listeners import list_listeners
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.generation.batching import TextRequest
 from tokenmill.inference.generation.detokenise import new_text, stop_condition
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.ranks import model_ranks
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.resolving import resolve_model

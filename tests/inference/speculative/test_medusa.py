@@ -9,7 +9,8 @@ from trained import TrainedModel
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.speculative.drafts import check_vocabulary, load_draft
 from tokenmill.inference.speculative.medusa import PREFIX

@@ -10,8 +10,9 @@ from decoded_models import MODELS, VOCAB, engine_of, generated
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.pages import PAGE_SIZE
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.speculative import mtp
 from tokenmill.inference.speculative.mtp import MtpDraft
 from tokenmill.inference.stored_weights import load_mtp_layers, whole_tensors

@@ -19,7 +19,8 @@ from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.resolving import resolve_model

@@ -11,8 +11,9 @@ from decoded_models import VOCAB, engine_of
 
 from tokenmill.api.model_options import ModelLoadOptions
 from tokenmill.errors import ConfigError
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.speculative import throttle
 from tokenmill.inference.speculative.drafts import ModelDraft, NgramDraft
 from tokenmill.inference.speculative.medusa import MedusaDraft, MedusaHeads

@@ -7,10 +7,10 @@ from rounding import rounding_limit
 from torch.nn import functional
 from x86_emulation import emulate
 
-from tokenmill.inference.engine import threads
 from tokenmill.kernels.cpu import machine_code, paged_attention
 from tokenmill.kernels.cpu.pass_program import AttentionOptions, Program
 from tokenmill.kernels.packed_products import KINDS, pack, unpacked
+from tokenmill.parallel.devices import threads
 
 
 def rounded(inputs, limit):

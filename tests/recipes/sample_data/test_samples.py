@@ -16,12 +16,12 @@ from tokenmill import storage
 from tokenmill.backends.slurm.scripts.mounts import _of_source
 from tokenmill.errors import ConfigError, InputError, StorageError
 from tokenmill.recipes import find_recipe, load_recipe
-from tokenmill.recipes.editions import EDITION
 from tokenmill.recipes.loading import load_edition
 from tokenmill.recipes.sample_data.archives import load_sources, small
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.listing.locations import files_of_paths, list_input
+from tokenmill.run_folder.record.fields import EDITION
 
 RECIPE = """\
 name: read

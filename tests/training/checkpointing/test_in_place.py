@@ -26,7 +26,8 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.run_folder.jobs.job import Job, Piece, Recipe, Shard, Sharding, Task
 from tokenmill.tokens.tokenizer import train
 from tokenmill.training.checkpointing import importing
-from tokenmill.training.checkpointing.pretrained import ModelImportConfig, run_import
+from tokenmill.training.checkpointing.pretrained import run_import
+from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig
 
 IN_PLACE = ModelImportConfig(in_place=True)
 EMBEDDING = "model.embed.weight"

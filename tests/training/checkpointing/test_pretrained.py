@@ -22,12 +22,8 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing import exporting, importing
-from tokenmill.training.checkpointing.pretrained import (
-    ModelExportConfig,
-    ModelImportConfig,
-    run_export,
-    run_import,
-)
+from tokenmill.training.checkpointing.pretrained import run_export, run_import
+from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig, ModelImportConfig
 
 MODEL = preset("test", 96)
 PORTS = ("checkpoint", "tokenizer")

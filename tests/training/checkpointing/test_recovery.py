@@ -23,11 +23,11 @@ from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.verify import repair, verify
+from tokenmill.run_folder.files.checkpoint_index import read_metrics
 from tokenmill.run_folder.files.checkpoint_requests import allow_skips, allowed_skips
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.training.checkpointing import recovery
-from tokenmill.training.checkpointing.checkpointer import read_metrics
 
 SHARD = "shard-00000.safetensors"
 

@@ -28,8 +28,8 @@ from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.inference.loading import folder_of
 from tokenmill.inference.requests import ScoreRequest
+from tokenmill.inference.resolving import folder_of
 from tokenmill.kernels.cross_entropy import IGNORED
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.layer_configs import ExpertsConfig

@@ -11,6 +11,7 @@ from tools.lib.ranks import pool, succeeded
 
 from tokenmill.executors.planning.estimate import EstimateRequest, JobEstimate
 from tokenmill.executors.references.named_files import load_hardware, named_files
+from tokenmill.models.layers.sizes import LocalMicrobatch
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
@@ -20,7 +21,7 @@ from tokenmill.parallel.schedule import make, simulate
 from tokenmill.training.monitoring.metrics import PEAK_FLOPS
 from tokenmill.training.optimization.guard import GuardConfig
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind
-from tokenmill.training.planning.activations import LocalMicrobatch, block_bytes
+from tokenmill.training.planning.activations import block_bytes
 from tokenmill.training.planning.estimate import estimate_training
 from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.layout_search import (

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from tokenmill.errors import ConfigError
-from tokenmill.training.loader import Loader, Window
+from tokenmill.training.loader import Loader
 from tokenmill.training.schedules.mixture import Share, mixture_stages
+from tokenmill.training.streams import Window
 
 
 class Ids:

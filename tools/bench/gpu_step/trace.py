@@ -28,8 +28,6 @@ from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _DOCUMENT_TOKENS = 1024
 """With context parallelism a document is a whole sequence."""
 _SFT_ROW_TOKENS = 2048

@@ -10,7 +10,8 @@ from tools.bench.inference.bandwidth import read_bandwidth
 
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import DTYPES
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.models.gguf.writer import write_gguf

@@ -31,7 +31,8 @@ from tokenmill.alignment.model import ExampleModel
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
-from tokenmill.inference.loading import folder_of, load_model
+from tokenmill.inference.loading import load_model
+from tokenmill.inference.resolving import folder_of
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig

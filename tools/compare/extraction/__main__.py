@@ -47,7 +47,7 @@ from tools.lib.program import Row, new_parser, new_row, report, shared_data, tim
 from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
-from tokenmill.data.extraction.fast.scan import NEWEST_VERSION
+from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.filters.page_language import PageLanguage, PageLanguageConfig
 

@@ -36,7 +36,7 @@ from tools.compare.lifecycle.judges import (
 )
 from tools.lib.runs import job_spec, write_yaml
 
-from tokenmill.inference.loading import folder_of, tokenizer_of
+from tokenmill.inference.resolving import folder_of, tokenizer_of
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.transformer import Transformer

@@ -29,8 +29,6 @@ from tokenmill.training.first_step import job as job_check
 from tokenmill.training.planning.memory import MAX_TAPE_SHARE
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 
 @contextlib.contextmanager
 def _checking(job: Job, limit_bytes: int) -> Iterator[list[Row]]:

@@ -15,7 +15,8 @@ from tools.lib.runs import wait_until
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.answers import Answers
 from tokenmill.inference.batch.config import BatchConfig
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.run_folder.jobs.job import Task
 
 MAX_SECONDS = 900.0

@@ -22,7 +22,8 @@ from tokenmill.alignment.examples import Answer, Example
 from tokenmill.alignment.model import ExampleModel
 from tokenmill.alignment.weights import Role
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.loading import folder_of, lone_world
+from tokenmill.inference.loading import lone_world
+from tokenmill.inference.resolving import folder_of
 from tokenmill.kernels.checking.fast_paths import in_plain_mode
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.kernels.cpu.memory import keep_freed_memory

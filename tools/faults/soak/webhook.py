@@ -5,8 +5,6 @@ import sys
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
-__all__: list[str] = []
-
 
 class Handler(BaseHTTPRequestHandler):
     """Accepts any JSON."""

@@ -9,7 +9,6 @@ from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
 from tokenmill.data.document import to_line
 from tokenmill.data.extraction.fast.text import main_text
-from tokenmill.data.formats.reading import Format
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.data.terms_of_use import robots_txt
 from tokenmill.data.terms_of_use.signals import read_signals
@@ -17,6 +16,7 @@ from tokenmill.data.text.encodings import decode_html
 from tokenmill.data.text.html_detection import is_html
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_formats import Format
 
 PAGE = f"""<!DOCTYPE html><html lang="en"><head><meta charset="latin-1"><title>Café</title>
 <meta name="robots" content="noai"><style>p {{}}</style><script>a < b</script></head><body>

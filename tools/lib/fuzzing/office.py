@@ -10,8 +10,9 @@ from tools.lib.fuzzing.generators import Target, repeat, split_fragments
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.extraction.office.convert import office_extractor
 from tokenmill.data.extraction.worker import Extraction, Worker
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.office import read_mail, read_mbox, read_office
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.readers import Read
 from tokenmill.run_folder.jobs.job import Piece
 

@@ -18,7 +18,7 @@ from tokenmill.cli.editing.lookup import SECTIONS
 from tokenmill.cli.parsing.other_commands import SAME_COMMANDS
 from tokenmill.cli.parsing.vocabulary import EXAMPLES
 from tokenmill.cli.parsing.words import find_other_names
-from tokenmill.data.pipeline import BlockConfig
+from tokenmill.data.builtin_blocks import BlockConfig
 from tokenmill.evaluation.tasks.suites import SUITES
 
 _COMMON_OPTIONS = ("--json", "--quiet", "--debug")

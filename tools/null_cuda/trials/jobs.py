@@ -23,7 +23,8 @@ from tokenmill.alignment.examples import SPLITS, Answer, Example, open_output
 from tokenmill.config import values
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import resolve_engine
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 from tokenmill.kernels.checking.verdicts import CheckVerdict

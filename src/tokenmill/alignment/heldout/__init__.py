@@ -6,5 +6,3 @@ Near-copies of a question stay on the same side of the split, so that they canno
 ``survey`` makes the choice once for all shards of a job. ``files`` finds the splits that a data set already
 has.
 """
-
-__all__: list[str] = []

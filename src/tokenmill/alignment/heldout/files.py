@@ -18,8 +18,6 @@ from tokenmill.run_folder.listing.split_names import (
 )
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 
 class RowFiles:
     """The files that a job trains on, and the files that it validates on.

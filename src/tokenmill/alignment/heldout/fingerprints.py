@@ -27,8 +27,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-__all__: list[str] = []
-
 Array = npt.NDArray[Any]
 SPELLING, QUESTION, OPENING, ANSWER, RANK, IS_GIVEN, SIGNATURE = range(7)
 """The columns of a row's fingerprint.

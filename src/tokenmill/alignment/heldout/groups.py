@@ -28,8 +28,6 @@ from tokenmill.alignment.heldout.fingerprints import (
     mix_hashes,
 )
 
-__all__: list[str] = []
-
 _LEVELS = (0.9, 0.8, 0.7, 0.6, 0.5, 0.4, 0.3)
 """The similarity thresholds at which questions are linked, from the strictest to the loosest."""
 _SURE_LEVEL = 0.8

@@ -27,7 +27,6 @@ from tokenmill.run_folder.ledger import open_job_folder
 if TYPE_CHECKING:
     from tokenmill.data.dedup.clusters.stages import Letters, StageMail
 
-__all__: list[str] = []
 
 Questions = Iterable[tuple[RowQuestion, bool]]
 """Questions, each with whether the user gave it for validation."""

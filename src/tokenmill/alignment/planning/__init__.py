@@ -8,5 +8,3 @@
 formulas of blocks and model states, and the rule for a GPU's usable memory, are those of
 ``training.planning``.
 """
-
-__all__: list[str] = []

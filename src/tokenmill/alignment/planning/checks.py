@@ -17,8 +17,6 @@ from tokenmill.training.optimization.rules import RuleMatcher
 from tokenmill.training.optimization.table import check_optimizer
 from tokenmill.training.parallel_config import check
 
-__all__ = ["check_alignment"]
-
 
 def check_alignment(config: object, request: EstimateRequest) -> Findings:
     """Check an alignment job's options, and that its models and examples use its ``tokenizer`` input.

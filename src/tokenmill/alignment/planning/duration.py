@@ -17,8 +17,6 @@ from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 from tokenmill.training.planning.size_choice import typical_flops
 from tokenmill.training.planning.text_size import estimate_file_tokens
 
-__all__ = ["estimate_duration"]
-
 _ROW_TOKENS = 400.0
 """Assumed tokens per row for formats whose rows are not lines.
 

@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.training.samples.source_use import WeightedUse, with_sources
 
-__all__: list[str] = []
-
 _MAX_COUNTED_BYTES = 1_000_000
 """Maximum size of a source whose rows a plan counts.
 

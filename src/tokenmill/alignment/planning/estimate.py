@@ -39,8 +39,6 @@ from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.spec import MEASURED
 from tokenmill.training.planning.speed import speed_of
 
-__all__ = ["estimate_alignment"]
-
 
 def estimate_alignment(config: ModelOptions, request: EstimateRequest) -> JobEstimate:
     """Estimate an alignment job's memory, duration and disk space.

@@ -18,18 +18,7 @@ from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import Recompute, ShardingKind
-from tokenmill.training.planning.fitting import MAX_SHARE, usable_bytes
-
-__all__ = [
-    "CPU_MICROBATCH_TOKENS",
-    "GPU_MICROBATCH_TOKENS",
-    "Fit",
-    "choose",
-    "gib",
-    "refusal",
-    "setup_of",
-    "usable_bytes",
-]
+from tokenmill.training.planning.fitting import MAX_SHARE
 
 CPU_MICROBATCH_TOKENS = 256
 """The smallest microbatch that is chosen on a CPU, and the size in jobs that an earlier release began."""

@@ -23,7 +23,8 @@ from tokenmill.alignment.planning.work import HeldModel, Work
 from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE
 from tokenmill.inference.gpu.sizes import pass_tokens, state_bytes, step_bytes
 from tokenmill.kernels.sizes import BLOCK, CHUNK_VALUES
-from tokenmill.models.parameter_shapes import ParameterShard, block_pieces
+from tokenmill.models.layers.sizes import ParameterShard
+from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.schedule import FORWARD
@@ -33,17 +34,6 @@ from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.activations import HeadBytes, block_bytes, table_bytes, working_bytes
 from tokenmill.training.planning.memory import TrainingLayout, message_bytes, schedule_states
 from tokenmill.training.planning.model_states import ModelStates, UnitBytes
-
-__all__ = [
-    "Peak",
-    "Setup",
-    "host_bytes",
-    "import_bytes",
-    "layout_of",
-    "needed_cache_tokens",
-    "num_learning",
-    "peaks_of",
-]
 
 Parts = dict[str, int]
 """Bytes by category of memory, such as "gradients" or "KV cache"."""

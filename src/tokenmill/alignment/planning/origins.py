@@ -19,8 +19,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.planning.checks import as_trainer_config
 from tokenmill.training.planning.sizing import planned
 
-__all__ = ["importer_of", "max_tokens_at", "sizes_at"]
-
 
 def sizes_at(origin: InputOrigin | None) -> TransformerConfig | None:
     """Return the config of the model that an input has or will have, or None if it is not known yet.

@@ -5,8 +5,6 @@ Each job's config builds a ``Work`` from its options, and ``planning.memory`` pr
 
 from dataclasses import dataclass
 
-__all__ = ["PART_EXAMPLES", "HeldModel", "Sampled", "Work"]
-
 PART_EXAMPLES = 256
 """Number of examples that are processed and saved together by a job that rewrites examples."""
 

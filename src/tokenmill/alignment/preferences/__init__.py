@@ -5,5 +5,3 @@
 
 ``losses`` has the formulas of the losses.
 """
-
-__all__: list[str] = []

@@ -17,8 +17,9 @@ from torch import Tensor
 
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.examples import Answer, CutAnswer, Example, Kind
-from tokenmill.alignment.loop import Offline, train
+from tokenmill.alignment.loop import train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.offline import Offline
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import Work
@@ -41,8 +42,6 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.operations.training_outline import PREFERENCE_METHODS
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
-
-__all__ = ["DpoConfig", "run"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,8 +15,6 @@ from tokenmill.config.custom import Interface, blaming, name_of, source_of
 from tokenmill.config.values import ByName
 from tokenmill.errors import ConfigError
 
-__all__ = ["CustomPreferenceLoss", "PreferenceLoss", "Side", "agreement", "kto"]
-
 
 class Side(NamedTuple):
     """One answer of a preference."""

@@ -29,8 +29,6 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["ScoredSampling", "run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ScoredSampling(SamplingOptions):

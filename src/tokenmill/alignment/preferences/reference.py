@@ -27,8 +27,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.parallel_model import evaluation_mode
 
-__all__ = ["run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ReferenceConfig(ModelOptions):

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.alignment.examples import Answer, CutAnswer, Example
-from tokenmill.alignment.loop import Offline, train
+from tokenmill.alignment.loop import train
 from tokenmill.alignment.model import ExampleModel, Loss, Terms
+from tokenmill.alignment.offline import Offline
 from tokenmill.alignment.planning.checks import check_alignment
 from tokenmill.alignment.planning.estimate import estimate_alignment
 from tokenmill.alignment.planning.work import HeldModel, Work
@@ -24,8 +25,6 @@ from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.special import SpecialTokens
-
-__all__ = ["RewardModelConfig", "run", "scored_at_end"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,5 +4,3 @@
 
 ``config`` has the options, and ``templates`` the chat template.
 """
-
-__all__: list[str] = []

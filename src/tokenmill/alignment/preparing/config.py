@@ -13,8 +13,6 @@ from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import lower_limit
 from tokenmill.tokens.chat.named_columns import NamedColumns
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class PrepareConfig:

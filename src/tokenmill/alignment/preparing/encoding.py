@@ -13,7 +13,7 @@ from tokenmill.alignment.heldout.fingerprints import RowQuestion
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.templates import choose_loss_on
 from tokenmill.alignment.preparing.truncation import describe_truncation, truncate_row
-from tokenmill.alignment.rows import RowEncoder, RowError, read_question
+from tokenmill.alignment.rows import RowEncoder, read_question
 from tokenmill.alignment.tokenized_rows import UNUSED_IDS_WARNING
 from tokenmill.alignment.unread_columns import (
     ONLY_COLUMNS_OPTION,
@@ -22,14 +22,13 @@ from tokenmill.alignment.unread_columns import (
     list_media_columns,
 )
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account, account_of, report_reading
+from tokenmill.data.readers import Account
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.chat.named_columns import SHADOWED_COUNTER, NamedColumns
-from tokenmill.tokens.chat.row_formats import Row
+from tokenmill.tokens.chat.row_formats import Row, RowError
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__: list[str] = []
 
 _FLAWS = ("equal_answers", "empty_answer", "empty_question", "unfinished_reasoning")
 """Reasons for dropping a row that are normal in published data, up to ``_MAX_FLAWED_SHARE`` of the rows."""

@@ -6,8 +6,6 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 
 def has_tokenized_rows(config: PrepareConfig, task: Task) -> bool:
     """Return whether the shard's first row is tokenized (has ``input_ids`` and no text).

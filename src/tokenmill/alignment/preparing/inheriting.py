@@ -22,8 +22,6 @@ from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.fitting_columns import find_fitting_columns
 from tokenmill.tokens.chat.row_formats import NAMES, PublishedRow, Row, RowError, has_column
 
-__all__: list[str] = []
-
 _ANSWER_COLUMNS: Mapping[Kind, tuple[str, ...]] = {
     "conversations": ("completion",),
     "preferences": ("chosen", "rejected"),

@@ -30,8 +30,6 @@ from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.shuffling import key_of
 
-__all__: list[str] = []
-
 _Weights = Mapping[str, float] | Sequence[float]
 
 

@@ -29,17 +29,15 @@ from tokenmill.alignment.preparing.encoding import (
     read_unweighted,
     report_notes,
 )
-from tokenmill.alignment.rows import RowError
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, account_of
+from tokenmill.data.readers import Account
+from tokenmill.data.task_reading import account_of
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.storage import paths
-from tokenmill.tokens.chat.row_formats import Row
+from tokenmill.tokens.chat.row_formats import Row, RowError
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__: list[str] = []
 
 _MAX_BUFFERED_BYTES = 2_000_000
 """Inputs up to this size are encoded before they are split, so that dropped rows cannot empty a side."""

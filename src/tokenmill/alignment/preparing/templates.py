@@ -12,8 +12,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.special import TEMPLATE_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _TOOLS = (
     "You can call these functions:\n<tools>\n{% for tool in tools %}{{ tool | tojson }}\n{% endfor %}"
     "</tools>\n"

@@ -6,8 +6,6 @@ from tokenmill.alignment.examples import Answer, CutAnswer, Example
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.tokens.chat.row_formats import RowError
 
-__all__: list[str] = []
-
 
 def describe_truncation(config: PrepareConfig) -> str:
     """Return the note on truncated rows, with the limits that can cut them."""

@@ -12,5 +12,3 @@ The supporting modules are:
 * ``teacher``: support for a teacher model in distillation.
 * ``vllm_sampler``: replaces the built-in engine in the tasks of ``rollouts``.
 """
-
-__all__: list[str] = []

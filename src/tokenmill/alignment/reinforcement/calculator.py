@@ -9,8 +9,6 @@ import operator
 from collections.abc import Callable, Mapping
 from fractions import Fraction
 
-__all__ = ["calculate"]
-
 MAX_CHARACTERS = 1000
 MAX_BITS = 4000
 """Maximum size of a power in bits, which bounds the time and memory of a call."""

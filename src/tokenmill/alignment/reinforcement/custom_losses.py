@@ -9,8 +9,6 @@ from tokenmill.config.custom import Interface, blaming, name_of, source_of
 from tokenmill.config.values import ByName
 from tokenmill.errors import ConfigError
 
-__all__ = ["PolicyLoss", "PolicySample"]
-
 
 class PolicySample(NamedTuple):
     """A sampled answer as a custom loss receives it. T is the number of its sampled tokens."""

@@ -25,8 +25,6 @@ from tokenmill.operations.curves.episode_files import write_episodes
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 MAX_FAILING_STEPS = 5
 """Some tool call must succeed within this many steps from the start of training."""
 _MIN_FAILED_CALLS = 8

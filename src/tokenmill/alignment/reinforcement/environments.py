@@ -24,12 +24,10 @@ from typing import Any
 from tokenmill.alignment.reinforcement.mixture.kinds import Member, check_names
 from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN, CustomTools
 from tokenmill.alignment.reinforcement.multi_turn.agents import check_server, load_agent
-from tokenmill.alignment.reinforcement.multi_turn.calls import Caller, CallTimeoutError
+from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
 from tokenmill.config.custom import import_custom
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, InputError
-
-__all__ = ["CallTimeoutError", "EnvironmentConfig", "call_within", "max_added_tokens", "schema_of"]
 
 _NO_TOOLS = ("reset", "get_reward", "close")
 """The public methods of an environment class that are not tools."""

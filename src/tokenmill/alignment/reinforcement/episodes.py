@@ -20,8 +20,6 @@ from tokenmill.errors import TrainingError
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["Episode", "Episodes", "Turn", "episodes_of", "row_of"]
-
 _log = logging.getLogger("tokenmill.alignment")
 
 

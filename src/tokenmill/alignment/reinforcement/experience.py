@@ -18,8 +18,6 @@ from tokenmill.alignment.reinforcement import policy_gradients as formulas
 from tokenmill.alignment.reinforcement.custom_losses import PolicySample, call_loss
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
 
-__all__: list[str] = []
-
 _CISPO_CAP = 5.0
 """Default cap of CISPO's importance weights. It is TRL's default, after ScaleRL (arXiv:2510.13786)."""
 

@@ -49,7 +49,8 @@ from tokenmill.alignment.reinforcement.experience import (
 )
 from tokenmill.alignment.reinforcement.judge import JUDGE_REFUSED
 from tokenmill.alignment.reinforcement.on_policy_config import OnPolicyConfig
-from tokenmill.alignment.reinforcement.rewards import Rewards, RewardSample, samples_of
+from tokenmill.alignment.reinforcement.reward_samples import RewardSample, samples_of
+from tokenmill.alignment.reinforcement.rewards import Rewards
 from tokenmill.alignment.reinforcement.rollouts import RolloutQueue
 from tokenmill.alignment.reinforcement.sampling import SampleRequest, can_sample, sample, with_answers
 from tokenmill.alignment.reinforcement.task_terms import find_task_terms
@@ -63,14 +64,12 @@ from tokenmill.alignment.verdict.evidence import Probes
 from tokenmill.alignment.verdict.probes import shorten_question
 from tokenmill.alignment.verdict.scores import MIN_QUESTIONS, Scores, finite_values, number_questions
 from tokenmill.alignment.weights import Role
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.errors import DivergenceError, TrainingError
 from tokenmill.executors.planning.estimate import checker, estimator
-from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.training.parallel_model import evaluation_mode
-
-__all__ = ["run"]
 
 MAX_FLAT_STEPS = 20
 """Some rewards must differ within this many steps from the start of training."""

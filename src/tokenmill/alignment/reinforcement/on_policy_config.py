@@ -26,8 +26,6 @@ from tokenmill.inference.vllm_config import MIN_TEMPERATURE
 from tokenmill.run_folder.jobs.ports import Ports
 from tokenmill.training.option_effects import execution, fixed, measurement
 
-__all__ = ["OnPolicyConfig", "RolloutOptions"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RolloutOptions:

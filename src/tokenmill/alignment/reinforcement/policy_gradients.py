@@ -22,8 +22,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-__all__: list[str] = []
-
 KlEstimator = Literal["k1", "k2", "k3"]
 RewardScale = Literal["group", "batch", "none"]
 

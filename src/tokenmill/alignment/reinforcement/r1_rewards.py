@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.evaluation.grading.math_values import compare_solutions
 
-__all__: list[str] = []
-
 _Completion = str | Sequence[Mapping[str, Any]]
 _TAGS = ("<think>\n", "\n</think>\n", "\n<answer>\n", "\n</answer>")
 

@@ -6,15 +6,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill.alignment.examples import Answer, Example, read_full_prompt, without_messages
-from tokenmill.alignment.reinforcement.episodes import Episode, episodes_of, row_of
+from tokenmill.alignment.reinforcement.episodes import episodes_of, row_of
+from tokenmill.alignment.reinforcement.multi_turn.trajectories import Episode
 from tokenmill.tokens.chat.formats import reasoning_marks
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import final_answer, parse_reply
 from tokenmill.tokens.prompts import conversation_ids, prompt_ids
 from tokenmill.tokens.special import CONFIG_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__: list[str] = []
 
 _RESERVED = re.compile("[\ufdd0-\ufdef]")
 """Unicode noncharacters, which a policy may sample and no message may hold."""

@@ -11,17 +11,15 @@ from typing import Any, Protocol, runtime_checkable
 
 from tokenmill import storage
 from tokenmill.alignment.examples import Example, tokenizer_sha256_of, without_messages
-from tokenmill.alignment.prepare import PrepareConfig
+from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.formats.reading import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.tokens.chat.row_formats import PublishedRow, RowError, row_errors
-
-__all__: list[str] = []
 
 Row = Mapping[str, Any]
 _NUM_ROWS = 16

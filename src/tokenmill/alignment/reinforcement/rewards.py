@@ -70,19 +70,6 @@ from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.parallel_model import evaluation_mode
 
-__all__ = [
-    "MODEL_INPUT",
-    "TOKENIZER_INPUT",
-    "ModelReward",
-    "Reward",
-    "RewardSample",
-    "Rewards",
-    "check_rewards",
-    "inputs_of",
-    "models_of",
-    "samples_of",
-]
-
 MODEL_INPUT = "reward_model"
 TOKENIZER_INPUT = "reward_tokenizer"
 """Input with the tokenizer of a published reward model, which uses its own chat template."""

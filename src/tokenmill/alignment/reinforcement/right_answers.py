@@ -12,8 +12,6 @@ from typing import Any
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.program_tests import tests_as_text
 
-__all__: list[str] = []
-
 _ABSENT = object()
 
 

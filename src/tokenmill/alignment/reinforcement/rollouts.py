@@ -50,13 +50,13 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.inference.vllm_config import VllmConfig
 from tokenmill.inference.vllm_server import VllmServer
 from tokenmill.kernels.checking.fast_paths import job_scope, turn_off
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
+from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device, threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
 from tokenmill.run_folder.files.paths import split_job_url
@@ -64,8 +64,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["RolloutsConfig", "run"]
 
 _VERSION = "version"
 _FAILED_SECONDS = 120.0

@@ -20,10 +20,11 @@ from tokenmill.alignment.weights import share_weights
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.offline import sample_requests
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.kernels.checking.fast_paths import turned_off
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
@@ -32,8 +33,6 @@ from tokenmill.parallel.collectives import Group, alone, gather_objects
 from tokenmill.parallel.parts import divide
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_config import ParallelConfig
-
-__all__ = ["SampleRequest", "check_sampling", "sample", "with_answers"]
 
 _STEPS_PER_POLL = 4
 """Forward passes between two polls for new turns. Each poll is a collective of the model's ranks."""

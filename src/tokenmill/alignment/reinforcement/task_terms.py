@@ -20,8 +20,6 @@ from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 
-__all__: list[str] = []
-
 _Table = list[list[float]]
 """A block's scores: entry [i][j] is the score of answer i against row j."""
 

@@ -8,8 +8,6 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Example
 
-__all__: list[str] = []
-
 PADDING_PENALTY = 10.0
 """For an id that the teacher lacks, its log-probability is taken as the student's minus this many nats.
 

@@ -2,8 +2,6 @@
 
 from tokenmill.errors import TrainingError
 
-__all__: list[str] = []
-
 _MIN_COUNTED_PROMPTS = 100
 """``max_unscored_share`` refers to at least this many prompts, so that a few early ones end no job."""
 

@@ -35,8 +35,6 @@ from tokenmill.models.origins import config_at, naming_job
 from tokenmill.parallel.collectives import alone
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 # Host memory for the export and vLLM's frontend, and for each worker. Both are allowances, not measurements.
 _HOST_BYTES = 16_000_000_000
 _HOST_BYTES_PER_GPU = 8_000_000_000

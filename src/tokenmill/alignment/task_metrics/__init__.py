@@ -5,5 +5,3 @@ fixed sample of items for each evaluation task. ``measuring`` asks the model the
 answers with the code of ``tokenmill evaluate``. The results are logged as ``evaluation/TASK/METRIC``, and
 ``keep_best`` may name one of these metrics.
 """
-
-__all__: list[str] = []

@@ -38,8 +38,6 @@ from tokenmill.parallel.collectives import gather_objects
 from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.tokens.prompts import prompt_ids
 
-__all__: list[str] = []
-
 _MIN_REPLY_TOKENS = 8
 
 

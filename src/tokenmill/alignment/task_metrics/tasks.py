@@ -24,8 +24,6 @@ from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.operations.curves.labels import TASK_PREFIX
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__: list[str] = []
-
 Question = Item | Problem
 _NUM_PROBED = 128
 """Number of items at the start of a file that are read to decide whether its answers are free text."""

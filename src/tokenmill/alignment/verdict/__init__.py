@@ -8,5 +8,3 @@ A *measurement* is the scores of the held-out rows at one step. A *probe* is an 
 model and the final model get. ``assessor`` collects both for the training loop, and ``best`` saves the
 weights of the best measurement.
 """
-
-__all__: list[str] = []

@@ -28,7 +28,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 if TYPE_CHECKING:
     from tokenmill.evaluation.grading.checkers import Checker
 
-__all__: list[str] = []
 
 _MAX_SHOWN_TOKENS = 64
 _MIN_ANSWER_TOKENS = 24

@@ -24,11 +24,9 @@ from tokenmill.alignment.verdict.evidence import Probes, SelectingMetric, Tuning
 from tokenmill.alignment.verdict.outcome import is_start_best, rank_step
 from tokenmill.alignment.verdict.probes import list_general_examples, score_likelihood
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.kernels.cpu.memory import release_freed_memory
 from tokenmill.run_folder.compatibility import Change, has_change
-
-__all__: list[str] = []
 
 _MAX_REPEATED_SHARE = 0.2
 """Share of the validation rows that may also be trained on. Short questions repeat in published splits."""

@@ -19,8 +19,6 @@ from tokenmill.training.checkpointing.checkpointer import load
 from tokenmill.training.checkpointing.masters import MASTER_PREFIX
 from tokenmill.training.checkpointing.saving import LocalTensor, boxes_of, tensors_to_write
 
-__all__: list[str] = []
-
 _PREFIX = "best-"
 
 

@@ -15,8 +15,6 @@ from typing import Self
 
 import numpy as np
 
-__all__: list[str] = []
-
 _NUM_PERMUTATIONS = 10_000
 MIN_BLOCK_ROWS = 4
 _MAX_BLOCK_ROWS = 16

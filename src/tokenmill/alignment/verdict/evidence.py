@@ -13,8 +13,6 @@ from typing import Any, Self
 from tokenmill.alignment.verdict.chance import Chance
 from tokenmill.alignment.verdict.scores import CONFIDENCE, PREFERENCE, RIGHT, ScoreChange, Scores, compare
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class Probes:

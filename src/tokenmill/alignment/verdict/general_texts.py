@@ -4,8 +4,6 @@
 forgotten.
 """
 
-__all__: list[str] = []
-
 GENERAL_TEXTS = (
     "Water evaporates from the oceans, rises as vapor and cools until it condenses into clouds. It returns "
     "to the ground as rain or snow, and rivers carry it back to the sea.",

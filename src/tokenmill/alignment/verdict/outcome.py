@@ -22,8 +22,6 @@ from typing import Literal
 from tokenmill.alignment.verdict.evidence import SelectingMetric, TuningEvidence
 from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE, RIGHT, ScoreChange, Scores, compare
 
-__all__: list[str] = []
-
 Outcome = Literal[
     "better",
     "worse",

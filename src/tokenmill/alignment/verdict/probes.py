@@ -32,8 +32,6 @@ from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.parallel_model import evaluation_mode
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.alignment")
 
 _MAX_BATCH_ROWS = 64

@@ -12,8 +12,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _SYSTEM = "markersystemtext"
 _USER = "markerusertext"
 _ANSWER = "markeranswertext"

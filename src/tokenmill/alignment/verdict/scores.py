@@ -15,8 +15,6 @@ from tokenmill.alignment.examples import Example, GroupedExample
 from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN
 from tokenmill.evaluation.uncertainty import t_critical_value
 
-__all__: list[str] = []
-
 MIN_QUESTIONS = 6
 """Fewest distinct questions for which an interval is computed.
 

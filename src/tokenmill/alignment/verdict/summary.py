@@ -28,8 +28,6 @@ from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _OPTIONS = ("learning_rate", "batch_size", "schedule", "seed", "loss", "beta", "num_samples")
 
 

@@ -27,8 +27,6 @@ from tokenmill.alignment.verdict.scores import (
 )
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _FEW_QUESTIONS = 30
 """With fewer held-out questions, the verdict warns that it is only a rough picture."""
 _FEW_ROWS = "So few held-out rows give only a rough picture."

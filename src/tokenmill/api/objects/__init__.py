@@ -9,5 +9,3 @@ same jobs in any process, and a changed object does not affect earlier results o
 finds the objects of a call, ``store`` writes them, and ``edits`` compares them with those of the previous
 call.
 """
-
-__all__: list[str] = []

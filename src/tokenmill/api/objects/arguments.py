@@ -24,8 +24,6 @@ from tokenmill.api.objects.tables import (
 from tokenmill.config.yaml_values import name_type
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _UNNAMED_TASK = "rows"
 _DOCUMENT_INPUTS = ("documents", "crawl")
 

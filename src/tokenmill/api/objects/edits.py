@@ -22,8 +22,6 @@ from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.storage.names import OBJECTS
 
-__all__: list[str] = []
-
 _STORED = re.compile(rf'(?:/{OBJECTS}/|"function": ?")([\w-]+)[-_]([0-9a-f]{{{DIGEST_DIGITS}}})[/.]')
 """Matches the keyword and the digest in a stored object's path, or in a stored function's dotted name."""
 

@@ -23,8 +23,6 @@ from tokenmill.executors.frozen.pickles import Digester, UsedCode, dump_pickle, 
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 _MODULE = '''"""A function that was passed to tokenmill as `{keyword}`."""
 
 import base64 as _base64

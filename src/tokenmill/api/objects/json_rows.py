@@ -19,8 +19,6 @@ from tokenmill.api.objects.store import ObjectFiles
 from tokenmill.config.yaml_values import name_type
 from tokenmill.errors import InputError
 
-__all__: list[str] = []
-
 _JSON_OPTIONS = orjson.OPT_APPEND_NEWLINE | orjson.OPT_NON_STR_KEYS
 
 

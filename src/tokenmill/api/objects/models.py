@@ -18,8 +18,6 @@ from tokenmill.api.objects.tables import is_instance
 from tokenmill.errors import ConfigError
 from tokenmill.storage.temporary import temporary_folder
 
-__all__: list[str] = []
-
 _PROVENANCE_KEYS = (
     "_name_or_path",
     "transformers_version",

@@ -23,8 +23,6 @@ from tokenmill.recipes.flags.declared import name_input_flags, read_options
 from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.standard import find_standard_name
 
-__all__: list[str] = []
-
 
 def store_keywords(recipe: str, options: Mapping[str, Any], store: ObjectStore) -> dict[str, Any]:
     """Return the options with their tables, models and functions replaced by stored paths.

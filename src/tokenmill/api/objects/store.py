@@ -16,8 +16,6 @@ from tokenmill.run_folder.graph import refuse_foreign_folder
 from tokenmill.storage.names import OBJECT_COMPLETE, OBJECTS
 from tokenmill.storage.temporary import temporary_folder
 
-__all__: list[str] = []
-
 DIGEST_DIGITS = 20
 TEMPORARY_PREFIX = "tokenmill-objects-"
 

@@ -26,8 +26,6 @@ from tokenmill.config.yaml_values import name_type
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.tokens.chat.row_formats import without_nulls
 
-__all__: list[str] = []
-
 TABLE_KINDS = "a DataFrame, a Dataset, an Arrow table or a list of dicts"
 _GROUP_ROWS = 1000
 _TABLE_NAME = re.compile(r"\w[\w-]*")

@@ -6,5 +6,3 @@ A *pass* reads the stored data of a run, as ``verify``, ``remove``, ``training-s
     runner     where the steps run, with their plan and their bill
     commands   each pass as a function
 """
-
-__all__: list[str] = []

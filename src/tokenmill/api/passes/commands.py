@@ -27,8 +27,6 @@ from tokenmill.operations import verify
 from tokenmill.operations.progress import verify_progress
 from tokenmill.run_folder.removals import is_unfinished
 
-__all__: list[str] = []
-
 
 class PassKeywords(PlacementKeywords, total=False):
     """The keywords that ``Run.verify``, ``remove``, ``training_summary`` and ``search`` have in common."""

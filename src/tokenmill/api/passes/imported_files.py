@@ -12,8 +12,6 @@ from tokenmill.models.checkpoint.sources import SourceReader
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 def list_source_problems(run_url: str, job: str = "") -> list[str]:
     """Return a message for each source file of an imported checkpoint that has changed or is unreadable."""

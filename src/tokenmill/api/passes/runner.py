@@ -70,8 +70,6 @@ from tokenmill.run_folder.reading import list_job_folders
 from tokenmill.run_folder.reporting import units
 from tokenmill.storage.beneath import LinkError
 
-__all__: list[str] = []
-
 MAX_PROCESSES = 16
 """Default limit on local processes, since the command may run on a login node."""
 _MAX_OWN_SECONDS = 5.0

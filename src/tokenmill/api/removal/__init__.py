@@ -12,5 +12,3 @@ an entry.
     listing      the result as plain values, and as text
     starting     the check at the start of a run for what a removal forbids
 """
-
-__all__: list[str] = []

@@ -22,8 +22,6 @@ from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.samples.decoding import find_tokenizer
 from tokenmill.training.samples.job_files import read_inputs
 
-__all__: list[str] = []
-
 
 @pass_step("decode", seconds_per_gb=200)
 def run_decode(part: StepPart) -> Iterator[Any]:

@@ -28,8 +28,6 @@ from tokenmill.run_folder.output_files import list_output_files
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.starts import read_starts
 
-__all__: list[str] = []
-
 MAX_SHOWN = 20
 _MODEL_PORTS = {
     "tokenizer": "merges are not changed",

@@ -19,8 +19,6 @@ from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of, list_job_folders, read_first_paths
 from tokenmill.run_folder.republishing import PUBLISHING_ROLES, list_publications
 
-__all__: list[str] = []
-
 _KINDS = {
     "signatures": re.compile(r".*/(signatures|index)/[^/]+\.table"),
     "tokens": re.compile(r".*\.(tokens|textindex|idx)"),

@@ -20,8 +20,6 @@ from tokenmill.run_folder.lineage import find_readers, list_nearby_runs, list_pa
 from tokenmill.run_folder.reading import driver_of, folders_of, list_job_folders
 from tokenmill.training.samples.cuts import accept_changed_data, has_changed_data
 
-__all__: list[str] = []
-
 
 def find_reading_jobs(run_url: str, warn: Callable[[str], None]) -> list[JobFolder]:
     """Return the jobs of other runs that have an input in the run at ``run_url``.

@@ -39,8 +39,6 @@ from tokenmill.run_folder.reading import folders_of, list_job_folders
 from tokenmill.run_folder.removals import find_earlier_ids, is_unfinished, refuse_unfinished
 from tokenmill.training.samples.removed import find_affected
 
-__all__: list[str] = []
-
 
 def build_request(options: RemovalEntries) -> Request:
     """Build the removal request from the options. Raises ConfigError for an entry that could never match."""

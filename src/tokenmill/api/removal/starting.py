@@ -11,8 +11,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.removals import has_removals, list_input_urls, refuse_unfinished
 from tokenmill.training.samples.cuts import refuse_changed_data
 
-__all__: list[str] = []
-
 
 def refuse_changed_runs(recipe: Recipe, run_dir: str) -> None:
     """Refuse to start a run that a removal has blocked. The driver and the training job check again later.

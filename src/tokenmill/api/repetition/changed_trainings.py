@@ -24,8 +24,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, skip_if_damaged
 from tokenmill.run_folder.secrets.declared import build_redactor
 
-__all__: list[str] = []
-
 _SAME_OPTIONS = "it had its last options"
 
 

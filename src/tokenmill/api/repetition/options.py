@@ -14,8 +14,6 @@ from tokenmill.base.installer import upgrade_hint
 from tokenmill.config import yaml_values
 from tokenmill.errors import VersionError
 
-__all__: list[str] = []
-
 _FILE = "repeat.json"
 _FORMAT = 1
 

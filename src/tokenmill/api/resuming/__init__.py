@@ -8,5 +8,3 @@ given       the comparison of a job with the checkpoint of ``--resume-from-check
 starts      the messages of ``run`` and ``plan`` about training jobs that do not start at step 1
 stages      the flags of ``resume`` that also apply to finished training jobs
 """
-
-__all__: list[str] = []

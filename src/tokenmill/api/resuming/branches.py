@@ -47,8 +47,6 @@ from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.training.option_effects import find_effect
 from tokenmill.training.samples.skipping import SkippedData
 
-__all__: list[str] = []
-
 
 def branch_trainings(
     recipe: Recipe,

@@ -26,8 +26,6 @@ from tokenmill.training.schedules.lr import learning_rate
 from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
-__all__: list[str] = []
-
 _LENGTH_FLAGS = {"num_steps": "--steps", "num_epochs": "--epochs", "budget_tokens": "--train-tokens"}
 _SCHEDULE_OPTIONS = ("num_steps", "schedule", "batch_size", "seq_len")
 _MIN_JUMP = 1.1

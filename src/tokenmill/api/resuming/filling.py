@@ -24,8 +24,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 
 def explain_fixed_size(recipe: Recipe, run_url: str, named: Sequence[str]) -> str:
     """Return the reason why a recorded recipe's jobs cannot be resized, or an empty string if they can.

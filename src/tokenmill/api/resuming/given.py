@@ -42,8 +42,6 @@ from tokenmill.training.option_effects import find_effect, list_execution_option
 from tokenmill.training.shared_options import LoopOptions
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
-__all__: list[str] = []
-
 
 def describe_starts(recipe: Recipe, run_url: str) -> Iterator[str]:
     """Yield messages about the training jobs that get ``--resume-from-checkpoint`` or that ``run`` extends.

@@ -22,8 +22,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, list_sibling_folders
 
-__all__: list[str] = []
-
 
 def check_branches(recipe: Recipe, run_url: str, request: Resumption | None) -> str:
     """Check that a command keeps each training job on its current branch, or starts a new branch.

@@ -19,8 +19,6 @@ from tokenmill.storage.versions import checksum_of, has_tag, is_same_version
 from tokenmill.training.option_effects import find_effect
 from tokenmill.training.samples.positions import describe_new_order
 
-__all__: list[str] = []
-
 _SAMPLE_BYTES = 1 << 16
 
 

@@ -11,8 +11,6 @@ from tokenmill.api.resuming.branch_options import BranchOptions
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class Resumption:

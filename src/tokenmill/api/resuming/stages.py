@@ -11,8 +11,6 @@ from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.training.option_effects import find_effect
 
-__all__: list[str] = []
-
 
 def spare_finished_trainings(overrides: Sequence[Override], run_url: str) -> list[Override]:
     """Return the overrides without those that would repeat a finished training job for the same weights.

@@ -9,8 +9,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
-__all__: list[str] = []
-
 
 def describe_training_starts(recipe: Recipe, run_dir: str) -> list[str]:
     """Return messages about the training jobs that start from a checkpoint.

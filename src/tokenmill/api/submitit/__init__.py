@@ -19,8 +19,6 @@ import submitit
 from tokenmill.api.submitit.executor import AutoExecutor, PoolingExecutor
 from tokenmill.api.submitit.jobs import PooledJob
 
-__all__: list[str] = []
-
 _REPLACED = {"AutoExecutor": AutoExecutor, "SlurmExecutor": PoolingExecutor, "SlurmJob": PooledJob}
 
 

@@ -17,8 +17,6 @@ from tokenmill.api.submitit.parameters import refuse
 from tokenmill.errors import ConfigError
 from tokenmill.mapping.submitit.job_files import FINAL_STATES, JobFiles, list_calls
 
-__all__: list[str] = []
-
 _MAX_SLURM_DIGITS = 10
 """Maximum number of digits in a SLURM job id. The id of a call is longer."""
 _POLL_SECONDS = 0.1

@@ -25,8 +25,6 @@ from tokenmill.base.internals import read_internal, require_internal
 from tokenmill.errors import ConfigError, VersionError
 from tokenmill.storage.sharing import make_private_file
 
-__all__: list[str] = []
-
 PLUGIN_NAME = "tokenmill"
 _PLUGIN_SITE = f"{PLUGIN_NAME}_site"
 

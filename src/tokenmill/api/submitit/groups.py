@@ -21,8 +21,6 @@ from tokenmill.base.environment import variables
 from tokenmill.mapping.submitit.job_files import JobFiles
 from tokenmill.mapping.submitit.slurm_ids import compute_slurm_id
 
-__all__: list[str] = []
-
 QUIET_SECONDS = 1.0
 """A group is queued once no call has joined it for this many seconds."""
 MAX_GATHER_SECONDS = 30.0

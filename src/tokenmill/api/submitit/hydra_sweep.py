@@ -20,8 +20,6 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from tokenmill.api.submitit.executor import AutoExecutor
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _SHARED_OPTIONS = (
     "name",
     "timeout_min",

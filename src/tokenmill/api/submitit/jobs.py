@@ -19,8 +19,6 @@ from tokenmill.api.submitit.groups import JOB_IDS, MAX_QUEUEING_SECONDS
 from tokenmill.errors import TokenmillError
 from tokenmill.mapping.submitit.job_files import CANCEL, FINAL_STATES, PREEMPT, TIMEOUT, JobFiles
 
-__all__: list[str] = []
-
 Result = TypeVar("Result")
 RUN_POLL_SECONDS = 30.0
 _polls: dict[str, tuple[float, str, str]] = {}

@@ -12,8 +12,6 @@ from typing import Any
 from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _DEFAULT_MINUTES = 5
 _DEFAULT_NOTICE_SECONDS = 90
 _PLACEMENT = ("partition", "account", "qos", "constraint", "reservation", "exclude", "begin")

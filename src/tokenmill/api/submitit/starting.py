@@ -37,8 +37,6 @@ from tokenmill.mapping.submitit.call import NOTICE, CallSettings
 from tokenmill.mapping.submitit.slurm_ids import write_srun_wrapper
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 _SECTION = "submitit"
 _MAX_ARRAY_WORKERS = 256  # submitit's default for array_parallelism
 _MAX_GATHERED_WORKERS = 32  # the start of a worker costs as much as dozens of short calls

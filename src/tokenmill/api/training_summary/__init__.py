@@ -16,5 +16,3 @@ as jobs.
 >>> count_listed_domains(50_000, is_sme=False), count_listed_domains(50_000, is_sme=True)
 (5000, 1000)
 """
-
-__all__: list[str] = []

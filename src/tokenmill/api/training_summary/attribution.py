@@ -32,8 +32,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.provenance import OriginTable
 from tokenmill.tokens.shards import TokenShard, list_origin_tables
 
-__all__: list[str] = []
-
 _Files = tuple[DocumentFile, ...]
 
 

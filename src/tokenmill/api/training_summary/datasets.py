@@ -26,8 +26,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.samples.job_files import read_inputs
 
-__all__: list[str] = []
-
 
 @dataclass(eq=False, kw_only=True)
 class SourceDataset:

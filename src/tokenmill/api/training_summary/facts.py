@@ -23,8 +23,6 @@ from tokenmill.api.training_summary.tally import ContentTally, DatasetTally, Doc
 from tokenmill.api.training_summary.tuning import count_tuning, list_teachers, name_method
 from tokenmill.operations.passes.steps import StepLoad, StepRunner
 
-__all__: list[str] = []
-
 FORMAT = 1
 """The version of the format of the facts."""
 _CODE = "code"

@@ -25,8 +25,6 @@ from tokenmill.run_folder.reading import folders_of, list_sibling_folders
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 
-__all__: list[str] = []
-
 _MODEL_INPUTS = ("checkpoint", "model", "adapter")
 _STEP = re.compile(r"step-(\d+)/[^/]*$")
 

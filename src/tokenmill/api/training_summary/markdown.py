@@ -14,8 +14,6 @@ from tokenmill.operations.report_sections.consent import SIGNALS
 from tokenmill.run_folder.reporting.markdown import escape_markdown, write_table
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 OPEN = "**[OPEN]**"
 """Marks a question that only the model's provider can answer."""
 _MAX_DOMAINS = 1000

@@ -16,8 +16,6 @@ from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _FILTERS = {
     "url": ("illegal_content", "blocklist of domains, URLs and words in URLs"),
     "toxic_words": ("illegal_content", "weighted list of words"),

@@ -23,8 +23,6 @@ from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.packing import Array
 
-__all__: list[str] = []
-
 _MAX_VALUE_CHARACTERS = 60
 _MONTH = re.compile(r"[12]\d{3}-(0[1-9]|1[0-2])(?!\d)")
 TraitSums = dict[tuple[int, DocumentTraits], list[int]]

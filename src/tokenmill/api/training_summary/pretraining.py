@@ -42,8 +42,6 @@ from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.positions import build_mixture, find_block_size
 from tokenmill.training.streams import IN_BLOCKS, ShardWindows, build_stream
 
-__all__: list[str] = []
-
 
 @dataclass(kw_only=True)
 class _ReadShard:

@@ -19,8 +19,6 @@ from tokenmill.run_folder.lineage import list_parents
 from tokenmill.run_folder.removals import refuse_unfinished
 from tokenmill.training.samples.cuts import find_first_attempt
 
-__all__: list[str] = []
-
 
 @dataclass(kw_only=True)
 class RemovalCount:

@@ -19,8 +19,6 @@ from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 _ADDED_OPTION = re.compile("#unit=repository|#validation=auto|#heldout=skip")
 """The options that recipes add to the user's path."""
 _WIKIMEDIA_NAME = re.compile(

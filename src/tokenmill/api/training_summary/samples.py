@@ -19,8 +19,6 @@ from tokenmill.tokens.shards import TokenSource
 from tokenmill.tokens.shuffling import SourceOrder, epoch_key
 from tokenmill.training.streams import ShardWindows
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ReadSpans:

@@ -43,8 +43,6 @@ from tokenmill.training.samples.former import UncutShard
 from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.streams import ShardWindows
 
-__all__: list[str] = []
-
 ROW_BYTES = 24
 """The size of one document's counts: three 64-bit integers.
 

@@ -9,8 +9,6 @@ from typing import NamedTuple
 
 from tokenmill.api.training_summary.datasets import SourceDataset
 
-__all__: list[str] = []
-
 GAPS = {
     "no_provenance": "are from token files that do not record their documents",
     "shards_gone": "are from token files that were released, deleted or changed",

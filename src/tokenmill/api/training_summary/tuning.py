@@ -32,8 +32,6 @@ from tokenmill.training.samples.cuts import (
 )
 from tokenmill.training.samples.job_files import read_inputs
 
-__all__: list[str] = []
-
 _METHODS = {
     "sft": "SFT",
     "dpo": "preference tuning",

@@ -3,5 +3,3 @@
 ``row_checks`` checks the job's rows early, ``threads`` chooses its number of CPU threads, and ``converted``
 recognizes a chat model that a merge has produced.
 """
-
-__all__: list[str] = []

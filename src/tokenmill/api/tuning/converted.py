@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from tokenmill.models.tuning import Tuning
     from tokenmill.run_folder.files.checkpoint_index import State
 
-__all__: list[str] = []
-
 
 def has_converted_chat_model(run_dir: str) -> bool:
     """Return whether a run's model is a chat model that comes from a conversion or a merge."""

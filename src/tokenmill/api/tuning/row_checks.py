@@ -28,10 +28,9 @@ from tokenmill.run_folder.listing.locations import is_local_input
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING, PromptDefaults
 
 if TYPE_CHECKING:
-    from tokenmill.alignment.prepare import PrepareConfig
+    from tokenmill.alignment.preparing.config import PrepareConfig
     from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
 
 _MAX_BYTES = 2_000_000
 """Inputs up to this many bytes are checked in full. Of larger ones, only the beginning is checked."""
@@ -158,14 +157,14 @@ def _check_job(
     node: Node, tokenizer: "Tokenizer", inherited_prompt: PromptDefaults | None, warn: Callable[[str], None]
 ) -> None:
     """Make examples from a job's rows as a trial, raise any error, and pass the warnings to ``warn``."""
-    from tokenmill.alignment.prepare import (  # deferred: few recipes get here
-        PrepareConfig,
+    from tokenmill.alignment.prepare import (
         check_named_columns,
         find_absent_columns,
         list_named_columns,
         list_warnings,
         try_rows,
     )
+    from tokenmill.alignment.preparing.config import PrepareConfig
     from tokenmill.alignment.preparing.inheriting import describe_inherited, inherit
 
     job = node.job

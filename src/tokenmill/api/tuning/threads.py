@@ -24,8 +24,6 @@ from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 MAX_THREADS = 16
 """Maximum threads per rank. A microbatch on a CPU is small, and a larger machine is likely to be shared."""
 _OPTION = "num_threads"

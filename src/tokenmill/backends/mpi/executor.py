@@ -49,8 +49,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.storage.beneath import open_unless_link
 
-__all__ = ["MpiExecutor"]
-
 _GRACE_SECONDS = 10.0
 _KILL_SECONDS = 5.0
 

@@ -48,8 +48,6 @@ from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.jobs.plan import remaining
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _ANSWER_SECONDS = 600.0
 _PEER_SECONDS = 600.0
 _POLL_SECONDS = 0.002

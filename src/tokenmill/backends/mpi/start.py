@@ -22,8 +22,6 @@ from tokenmill.executors.machine_gpus import CORES_PER_GPU
 from tokenmill.executors.task_process import allocated_tasks
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["MpiLauncher"]
-
 PMI = {"MPICH": "pmi2", "Open MPI": "pmix"}
 """MPI library -> process management interface that srun must provide."""
 START_SECONDS = 120.0

@@ -18,8 +18,6 @@ from tokenmill.base.installer import extra_hint
 from tokenmill.errors import GangError, WorldError
 from tokenmill.run_folder.task.world import Bytes, TaskWorld, timeout_error
 
-__all__: list[str] = []
-
 _MAX_PAUSE_SECONDS = 0.002
 _BYTES_PER_SECOND = 1e7
 """Bandwidth of a slow network, used to estimate how long a transfer may take."""

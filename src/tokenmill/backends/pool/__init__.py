@@ -13,5 +13,3 @@ the workers, and replaces any that die. The processes communicate through shared
 SLURM starts one pool on each node. On a single machine, a ``fork_server`` starts the pools and single tasks
 of all jobs.
 """
-
-__all__: list[str] = []

@@ -37,8 +37,6 @@ from tokenmill.run_folder.leases import HEARTBEATS_PER_LEASE, HeldShard, is_susp
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__: list[str] = []
-
 MAX_STANDBY_POOLS = 2
 """Number of pools that watch the other pools for failures. The second is a backup for the first."""
 _IDLE_SHARE = 0.1

@@ -44,8 +44,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 0.02
 _ANSWER_SECONDS = 600.0
 """Timeout for a server's reply. Importing torch from a busy file server can take minutes."""

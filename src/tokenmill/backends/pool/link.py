@@ -16,8 +16,6 @@ import select
 import time
 from typing import Any
 
-__all__: list[str] = []
-
 
 class Order(enum.IntEnum):
     """A worker's requests for a shard, and the agent's replies, as stored in ``WorkerLink.order``.

@@ -15,8 +15,6 @@ from collections.abc import Callable, Collection
 
 from tokenmill.base import system
 
-__all__: list[str] = []
-
 _FULL_SHARE = 0.9
 """Fraction of the memory limit above which workers are killed.
 

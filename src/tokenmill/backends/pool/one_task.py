@@ -6,8 +6,6 @@ Programs read their rank from these variables. Lightning, for example, writes it
 
 from tokenmill.base.environment import set_variables, variable
 
-__all__: list[str] = []
-
 _POSITIONS = ("SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS")
 _COUNTS = (
     "SLURM_NTASKS",

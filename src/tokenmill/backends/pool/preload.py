@@ -36,8 +36,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 _COMMON_MODULES = ("ctypes", "encodings.utf_8_sig", "encodings.utf_32_le", "encodings.cp437")
 """Modules that are preloaded for every job."""
 _SHARED_PACKAGES = frozenset(

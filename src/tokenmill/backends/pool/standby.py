@@ -20,8 +20,6 @@ from tokenmill.run_folder.files.layout import PER_GROUP
 from tokenmill.run_folder.leases import HeldShard, Observer, choose_takeover, is_suspect
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _Heartbeats = dict[int, dict[str, Any]]
 
 

@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.leases import Heartbeat
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _MIN_POLL_SECONDS = 0.0002
 _MAX_POLL_SECONDS = 0.05
 

@@ -42,8 +42,6 @@ from tokenmill.run_folder.quota.journals import JournalWriter
 from tokenmill.run_folder.task.clock import AwakeClock
 from tokenmill.storage.beneath import open_unless_link
 
-__all__: list[str] = []
-
 MAX_REPLACEMENTS = 4
 """Maximum number of times that a worker or the agent is replaced.
 

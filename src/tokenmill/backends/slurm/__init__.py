@@ -13,5 +13,3 @@ Each line of this list imports only from the lines below it::
     scripts/              builds batch scripts, with pure functions
     commands/             wraps sbatch, squeue, sacct and scancel
 """
-
-__all__: list[str] = []

@@ -33,8 +33,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _UNTRIED_FLAGS = ("array", "clusters", "dependency", "error", "export", "job-name", "output")
 """Flags that name jobs or files which do not exist yet, or that are the same for SLURM in every request."""
 

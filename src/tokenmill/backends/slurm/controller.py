@@ -33,14 +33,7 @@ from tokenmill.backends.slurm.commands.headers import read_headers, read_token
 from tokenmill.backends.slurm.commands.retry import submit_with_retries
 from tokenmill.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
-from tokenmill.backends.slurm.scripts.script import (
-    NAME_PREFIX,
-    Flags,
-    escaped,
-    exported,
-    header_line,
-    setup_lines,
-)
+from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, escaped, exported, header_line, setup_lines
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError, SubmissionError, TokenmillError
@@ -52,6 +45,7 @@ from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.nodes.exclusions import excluded_nodes
 from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.sites.billing import Quote
+from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.dependency import read_open_dependency
 from tokenmill.executors.waiting.episodes import WaitEpisode
@@ -63,8 +57,6 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import excused_jobs, folders_of, read_run
 from tokenmill.storage.sharing import user_name
-
-__all__ = ["cancel_controllers", "hand_over", "leave_gate", "with_standby"]
 
 SIZE = GangPart(ranks=1, memory_bytes=1000 * 2**20)
 """The resources that a controller job requests."""
@@ -104,17 +96,30 @@ class Submitter(Protocol):
     limit_policy: RunPolicy
 
     @property
-    def fitted_site(self) -> Site: ...
+    def fitted_site(self) -> Site:
+        """The site's settings, adjusted to its cluster."""
+
     @property
-    def controller_seconds(self) -> int: ...
+    def controller_seconds(self) -> int:
+        """Time limit of a controller job."""
+
     @property
-    def cluster_name(self) -> str: ...
-    def live(self, launches: Sequence[Launch]) -> set[str] | None: ...
-    def quote(self, script: str, resources: Resources | None) -> list[Quote]: ...
-    def job_ids(self, launch: Launch) -> list[str]: ...
+    def cluster_name(self) -> str:
+        """The cluster's name in SLURM."""
+
+    def live(self, launches: Sequence[Launch]) -> set[str] | None:
+        """Return the tokens of the launches that are still in the queue."""
+
+    def quote(self, script: str, resources: Resources | None) -> list[Quote]:
+        """Return the resources that SLURM would allocate for a batch script."""
+
+    def job_ids(self, launch: Launch) -> list[str]:
+        """Return the SLURM job ids of a launch."""
+
     def affordable_exclusions(
         self, resources: Resources | None, excluded: Sequence[str], *, num_needed: int
-    ) -> tuple[str, ...]: ...
+    ) -> tuple[str, ...]:
+        """Return the excluded nodes that a job can do without."""
 
 
 @dataclass(frozen=True, kw_only=True)

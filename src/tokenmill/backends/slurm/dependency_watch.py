@@ -37,8 +37,6 @@ from tokenmill.executors.waiting.submissions import controllers_of
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.reading import driver_of, folders_of
 
-__all__: list[str] = []
-
 _FAILED_STATES = {"CANCELLED", "FAILED", "TIMEOUT", "NODE_FAIL", "BOOT_FAIL", "DEADLINE", "OUT_OF_MEMORY"}
 
 

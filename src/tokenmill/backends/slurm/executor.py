@@ -81,8 +81,6 @@ from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["NAME_PREFIX", "SlurmExecutor", "batch_script", "check_folder", "chunks_of", "job_name"]
-
 _DEFAULT_ARRAY_SIZE = 1001
 """Default of MaxArraySize, from slurm.conf(5)."""
 _log = logging.getLogger("tokenmill.slurm")

@@ -18,10 +18,11 @@ from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.backends.slurm.controller import REMOTE_POLLS, SIZE, Submitter
 from tokenmill.backends.slurm.scripts.request import Need, request_flags
-from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, Flags, escaped, header_line, setup_lines
+from tokenmill.backends.slurm.scripts.script import NAME_PREFIX, escaped, header_line, setup_lines
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import variable
 from tokenmill.errors import JobError
+from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.waiting.followers import (
     Follower,
     locate_follower_file,
@@ -30,8 +31,6 @@ from tokenmill.executors.waiting.followers import (
 )
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.storage.sharing import user_name
-
-__all__: list[str] = []
 
 _MAX_SECONDS = 3600
 """Time limit of a follower, whose command may have to download a model or to list a crawl."""

@@ -22,8 +22,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.waiting.submissions import submission_of
 
-__all__: list[str] = []
-
 
 def query_failed_hosts(launch: Launch, chunks: Sequence[LaunchChunk]) -> list[str]:
     """Return the batch hosts of the launch's failed jobs that slurmctld still remembers."""

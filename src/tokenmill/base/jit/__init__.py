@@ -25,8 +25,6 @@ from tokenmill.base.jit.dependencies import note_options
 from tokenmill.base.jit.pending import kernel_of
 from tokenmill.base.jit.shortcuts import take_shortcuts
 
-__all__ = ["Function", "compiled", "compiled_inline", "compiled_lean", "compiled_numeric"]
-
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _REORDERED = frozenset({"reassoc", "contract", "nsz"})

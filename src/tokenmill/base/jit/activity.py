@@ -8,8 +8,6 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator
 
-__all__: list[str] = []
-
 COMPILING = "compiling kernels for this machine; later starts are faster"
 _listeners: list[Callable[[str], object]] = []
 

@@ -35,8 +35,6 @@ from tokenmill.base.jit.compiling import ForkingCache, start_child, wait_for_chi
 from tokenmill.base.jit.signature_lines import kernel_and_types
 from tokenmill.errors import MissingExtraError
 
-__all__ = ["compile_ahead", "needs_compiling"]
-
 SIGNATURES = Path(__file__).with_name("signatures.txt")
 GENERATING = "generating-on-cpu"
 SCORING = "scoring-on-one-core"

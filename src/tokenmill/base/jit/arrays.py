@@ -6,8 +6,6 @@ from numpy.typing import NDArray
 
 from tokenmill.base.jit import compiled_inline
 
-__all__: list[str] = []
-
 
 @compiled_inline
 def copy_into(target: NDArray[Any], source: NDArray[Any]) -> None:

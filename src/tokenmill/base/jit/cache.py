@@ -30,8 +30,6 @@ from tokenmill.base.jit.compiling import wait_for_other
 from tokenmill.base.jit.dependencies import Description, UnknownDependencyError, hash_text
 from tokenmill.base.jit.folders import PACKAGE, KernelFolders, kernel_folders
 
-__all__ = ["KernelFiles", "is_stored", "own_folders"]
-
 _FORMAT = "v2"
 _COMPILER_MODULES = ("__init__", "shortcuts", "linking", "lowering", "operations")
 _COMPILER = hash_text(

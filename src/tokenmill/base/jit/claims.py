@@ -12,8 +12,6 @@ import hashlib
 import os
 from pathlib import Path
 
-__all__: list[str] = []
-
 _own: set[Path] = set()
 """The claims of this process and of its parent, for which this process must not wait."""
 _locked_kernels: set[str] = set()

@@ -21,8 +21,6 @@ from typing import Any
 from tokenmill.base import system
 from tokenmill.base.jit import claims
 
-__all__ = ["ForkingCache", "on_first_compile"]
-
 _OBJECTS_PER_COLLECTION = 500_000
 """The garbage collection threshold of a compiling child.
 

@@ -22,8 +22,6 @@ from typing import Any, NamedTuple
 from tokenmill.base.deferred import read_members
 from tokenmill.base.jit.pending import PendingKernel
 
-__all__: list[str] = []
-
 DIGEST_CHARS = 16
 _LIBRARIES = frozenset({"numba", "llvmlite", "numpy", "builtins"})
 """The libraries whose functions are identified by name alone, since their versions are in a file's name."""

@@ -26,16 +26,6 @@ from pathlib import Path
 from tokenmill.base import system
 from tokenmill.base.environment import set_defaults, variable
 
-__all__ = [
-    "PACKAGE",
-    "KernelFolders",
-    "is_copy",
-    "kernel_folders",
-    "node_folder",
-    "use_node_caches",
-    "user_cache",
-]
-
 PACKAGE = Path(__file__).absolute().parents[2]
 _NODE_CACHES = {
     "TRITON_CACHE_DIR": "triton",

@@ -14,8 +14,6 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-__all__: list[str] = []
-
 Method = Callable[..., Any]
 
 _standalone: weakref.WeakSet[Any] = weakref.WeakSet()

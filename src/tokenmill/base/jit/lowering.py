@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill.base.jit.linking import Method, numba_core
 from tokenmill.base.jit.operations import find_signature
 
-__all__: list[str] = []
-
 _known: dict[Any, Any] = {}
 """The memoised results of ``remember`` and ``get_call_type``, kept while one kernel is compiled."""
 

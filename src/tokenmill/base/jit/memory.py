@@ -3,8 +3,6 @@
 import contextlib
 import ctypes
 
-__all__: list[str] = []
-
 
 def release_freed_memory() -> None:
     """Return freed heap memory to the system with glibc's malloc_trim(3). Without glibc, do nothing."""

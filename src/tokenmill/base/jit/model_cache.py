@@ -32,8 +32,6 @@ from tokenmill.base.jit.activity import report_activity
 from tokenmill.base.jit.folders import PACKAGE, can_write, node_folder, user_cache
 from tokenmill.base.quantities import parse_size
 
-__all__: list[str] = []
-
 Bytes = npt.NDArray[np.uint8]
 LIMIT_VARIABLE = "TOKENMILL_MODEL_CACHE_SIZE"
 DEFAULT_LIMIT = "5G"

@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.base.jit.linking import Method, numba_core
 
-__all__: list[str] = []
-
 _INDEXING = (operator.getitem, operator.setitem)
 
 

@@ -11,8 +11,6 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["kernel_of"]
-
 _PENDING: list["PendingKernel"] = []
 _LOCK = threading.RLock()
 _is_first_call_over = threading.Event()

@@ -21,8 +21,6 @@ from tokenmill.base.internals import has_internal, warn_of_fallback
 from tokenmill.base.jit import linking, lowering, operations
 from tokenmill.base.jit.linking import Method
 
-__all__: list[str] = []
-
 _IN_CORE: dict[str, Method] = {
     "base.BaseContext.call_unresolved": linking.refuse_recursion,
     "codegen.CPUCodeLibrary._optimize_functions": linking.simplify,

@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 
 def kernel_and_types(signature: str) -> tuple[Any, tuple[Any, ...]]:
     """Parse a line of ``signatures.txt`` into the kernel and its Numba argument types."""

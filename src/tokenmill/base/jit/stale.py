@@ -11,8 +11,6 @@ from pathlib import Path
 
 from tokenmill.base.jit.dependencies import DIGEST_CHARS
 
-__all__: list[str] = []
-
 MAX_VERSIONS = 4
 """Number of cached versions that are kept of one kernel, for the same types and processor."""
 MAX_UNUSED_DAYS = 90

@@ -6,5 +6,3 @@
        └──/COMMAND──▶ commands ──┘
                          └──▶ saved, which reads and writes conversation files
 """
-
-__all__: list[str] = []

@@ -18,8 +18,6 @@ from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.messages import template_options
 
-__all__ = ["COMMANDS", "SETTINGS", "handle_input", "is_command", "is_open_block"]
-
 SETTINGS = ("system", *(item.name for item in fields(TextOptions)), "chat_template_kwargs")
 _QUOTES = '"""'
 _COMMAND = re.compile(r"(/[\w?-]*)(?:\s+|$)")

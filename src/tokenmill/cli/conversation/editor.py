@@ -26,8 +26,6 @@ from tokenmill.base.environment import variable
 from tokenmill.cli.conversation.commands import COMMANDS, SETTINGS, is_command, is_open_block
 from tokenmill.cli.conversation.screen import print_note
 
-__all__ = ["open_editor"]
-
 
 @contextlib.contextmanager
 def open_editor(*, keeps_history: bool) -> Iterator[Callable[[], str]]:

@@ -10,8 +10,6 @@ from tokenmill.api.model_options import TextOptions
 from tokenmill.errors import FormatError
 from tokenmill.tokens.chat.messages import Chat
 
-__all__ = ["dump_conversation", "read_conversation"]
-
 _FORM = 'one JSON object {"messages": […], "options": {…}}, or a list of messages'
 
 

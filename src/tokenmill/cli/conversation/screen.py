@@ -14,8 +14,6 @@ from tokenmill.run_folder.reporting.units import printable
 from tokenmill.run_folder.secrets.streams import unfiltered
 from tokenmill.tokens.chat.messages import Message
 
-__all__ = ["AnswerPrinter", "WordWrapper", "for_stdout", "print_note"]
-
 _FENCE = "```"
 _TAB_COLUMNS = 8
 _DEFAULT_COLUMNS = 80

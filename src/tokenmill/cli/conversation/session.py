@@ -9,13 +9,11 @@ from tokenmill.api.model import Model, deferred_interrupt
 from tokenmill.api.model_options import TextOptions
 from tokenmill.cli.conversation.screen import AnswerPrinter, print_note
 from tokenmill.errors import ContextLengthError, InputError
-from tokenmill.inference.generation.batching import SequenceState
+from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.parsing import reply_parser
 from tokenmill.tokens.prompts import prompt_ids
-
-__all__ = ["ChatSession"]
 
 _MAX_RESERVED_SHARE = 0.25
 """The largest share of the context that is reserved for the answer when old messages are dropped."""

@@ -8,5 +8,3 @@
 The part of a page's URL after ``#`` is a ``Query``, which fully describes a view. The page sends it to the
 server every few seconds, and replaces the parts that have changed.
 """
-
-__all__: list[str] = []

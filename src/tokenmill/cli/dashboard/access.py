@@ -20,8 +20,6 @@ from tokenmill.run_folder.reporting.markup import Html
 from tokenmill.run_folder.reporting.page import full_page
 from tokenmill.serving.peers import find_peer_uid
 
-__all__: list[str] = []
-
 _LOOPBACK = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(?::([0-9]{1,5}))?", re.IGNORECASE)
 """Matches a Host header that names the loopback interface.
 

@@ -30,8 +30,6 @@ from tokenmill.errors import ConfigError, InputError, TokenmillError
 from tokenmill.run_folder.reporting.stylesheet import STYLE
 from tokenmill.storage.confinement import OutsideError
 
-__all__: list[str] = []
-
 _MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _STATUS_CODES = ((OutsideError, 403), (InputError, 404), (ConfigError, 400), (TokenmillError, 503))
 """The HTTP status for each kind of error. The first matching entry applies."""

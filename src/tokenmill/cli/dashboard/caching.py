@@ -11,8 +11,6 @@ from typing import Any, Generic, TypeVar
 
 from tokenmill import storage
 
-__all__: list[str] = []
-
 Value = TypeVar("Value")
 _LOCAL_SECONDS = 2.0
 _STORE_SECONDS = 10.0

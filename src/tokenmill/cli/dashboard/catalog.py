@@ -18,8 +18,6 @@ from tokenmill.errors import InputError
 from tokenmill.operations.runs.disk import MAX_MEASURED_FILES, DiskUse, measure_folders
 from tokenmill.operations.runs.listing import RunSummary, RunWatch, find_runs, poll_all
 
-__all__: list[str] = []
-
 MAX_COMPARED_RUNS = 32
 _NUM_PROGRESS_STEPS = 200
 """The facts of an unfinished run are read again each time it advances by 1/200 of its work."""

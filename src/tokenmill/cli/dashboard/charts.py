@@ -18,8 +18,6 @@ from tokenmill.operations.curves.labels import HELDOUT_PREFIX, place_heldout
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.history import TrainingHistory
 
-__all__: list[str] = []
-
 _MAX_IDLE_BYTES = 100_000_000
 """Memory limit for the curves that no page is following. A million steps take about this much."""
 _KEEP_SECONDS = 120.0

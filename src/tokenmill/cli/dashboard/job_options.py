@@ -19,8 +19,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.planning.sizing import sized_options
 from tokenmill.training.trainer_config import SIZE_INPUT
 
-__all__: list[str] = []
-
 _CHOICE = re.compile(r"\b(batch_size|num_epochs|learning_rate) ([^,]+)")
 """Matches an option and its value in the note where a fine-tuning job reports its ``auto`` choices."""
 _load_schema = functools.cache(load_schema)

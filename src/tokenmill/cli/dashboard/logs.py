@@ -13,8 +13,6 @@ from tokenmill.run_folder.files.logs import read_log_end
 from tokenmill.run_folder.reporting.units import printable
 from tokenmill.storage.confinement import check_url
 
-__all__: list[str] = []
-
 MAX_LOG_BYTES = 200_000
 """Maximum bytes in one response. If a log has more new text, only its end is sent."""
 

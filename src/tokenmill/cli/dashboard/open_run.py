@@ -23,8 +23,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, read_run
 from tokenmill.storage.confinement import check_url
 
-__all__: list[str] = []
-
 Value = TypeVar("Value")
 _NUM_STAGES = 20
 """Results that need all records of a job are recomputed after each 1/20 of the job's shards."""

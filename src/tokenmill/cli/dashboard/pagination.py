@@ -6,8 +6,6 @@ from typing import TypeVar
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.run_folder.reporting.markup import Html, join, link, tag
 
-__all__: list[str] = []
-
 Item = TypeVar("Item")
 
 

@@ -10,8 +10,6 @@ from urllib.parse import urlencode
 from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _WHERE = "the address"
 _MAX_NUMBER = 2**53
 

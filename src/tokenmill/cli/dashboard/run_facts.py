@@ -17,8 +17,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.confinement import check_url
 
-__all__: list[str] = []
-
 _UNREADABLE = (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError)
 """The errors that missing or damaged files, or files of another program, can cause."""
 

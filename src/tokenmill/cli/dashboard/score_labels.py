@@ -9,8 +9,6 @@ from tokenmill.evaluation.metrics import Estimate
 from tokenmill.evaluation.results import show
 from tokenmill.run_folder.jobs.kinds import JobKind
 
-__all__: list[str] = []
-
 _SHARE = re.compile(
     r"(acc|accuracy|exact_match|call_\w*match|word_f1|macro_f1|pass_at|majority_at)([_,].*)?|pass@.*|\d+"
 )

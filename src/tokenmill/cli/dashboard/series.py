@@ -19,8 +19,6 @@ from tokenmill.operations.curves.figures import choose_charts
 from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.labels import HELDOUT_PREFIX, is_task_metric
 
-__all__: list[str] = []
-
 AXIS_COLUMNS = {"step": "step", "tokens": "consumed_tokens", "time": "time"}
 MAX_SMOOTHING = 10
 """Maximum width of the moving average, in percent of the points that are shown."""

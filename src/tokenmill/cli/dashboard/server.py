@@ -12,8 +12,6 @@ from tokenmill.cli.dashboard.app import make_app
 from tokenmill.errors import ConfigError
 from tokenmill.storage.confinement import confined_to
 
-__all__ = ["serve_runs"]
-
 _USUAL_PORT = 8750
 _YOUNG_OBJECTS = 50_000
 """Allocations between two collections of the youngest generation by Python's garbage collector."""

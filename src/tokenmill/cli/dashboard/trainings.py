@@ -14,8 +14,6 @@ from tokenmill.operations.curves.episode_files import list_episode_steps
 from tokenmill.operations.curves.logged_steps import list_step_files
 from tokenmill.run_folder.jobs.kinds import JobKind
 
-__all__: list[str] = []
-
 ALL_JOBS = "all jobs"
 """The choice that selects every training job. It cannot be a job's name, since it has a space."""
 

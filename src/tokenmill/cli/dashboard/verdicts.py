@@ -8,8 +8,6 @@ from typing import Any
 
 from tokenmill.operations.results import VERDICT_TITLE
 
-__all__: list[str] = []
-
 _WARNINGS = ("Overfitting:", "Probably overfitting:")
 
 

@@ -11,5 +11,3 @@ every entry and command, which takes seconds and needs all extras. Reading them 
 >>> load_schema("site")["properties"]["partition"]["type"]
 'string'
 """
-
-__all__: list[str] = []

@@ -31,8 +31,6 @@ from tokenmill.recipes.flags.standard import ALL_OPTIONS
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.names import RUN_JSON
 
-__all__: list[str] = []
-
 COMMANDS_FILE = Path(__file__).with_name("commands.json")
 """JSON file with the arguments and options of each command, and the values that each one accepts.
 

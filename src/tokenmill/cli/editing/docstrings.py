@@ -10,8 +10,6 @@ import inspect
 import textwrap
 from typing import Any
 
-__all__: list[str] = []
-
 
 @functools.cache
 def read_declarations(cls: type[Any]) -> dict[str, tuple[ast.AnnAssign, str]]:

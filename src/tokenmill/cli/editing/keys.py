@@ -19,8 +19,6 @@ from tokenmill.config import yaml_values
 from tokenmill.recipes.flags.key_schema import Schema, referred_name
 from tokenmill.recipes.flags.key_walking import ABSENT, SchemaKey, list_members, walk_keys
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class DescribedKey:

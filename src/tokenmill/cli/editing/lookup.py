@@ -18,8 +18,6 @@ from tokenmill.recipes.editions import write_new_defaults
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.key_schema import Schema, build_case, read_cases, refer_to
 
-__all__: list[str] = []
-
 _JOB_SECTIONS = ("resources", "sharding", "tolerance")
 SECTIONS = (*_JOB_SECTIONS, "benchmarks", "budget", "new_tokens", "sweep", "tracking", "site")
 

@@ -14,8 +14,6 @@ from tokenmill.config.yaml_values import format_value
 from tokenmill.recipes.block_defaults import NEW_BLOCK_DEFAULTS
 from tokenmill.recipes.flags.key_schema import Schema, TypeSchemaBuilder
 
-__all__: list[str] = []
-
 
 class SchemaBuilder(TypeSchemaBuilder):
     """Builds the schemas for editors and the manual.

@@ -11,8 +11,6 @@ from pathlib import Path
 from tokenmill.config.values import unknown
 from tokenmill.recipes.flags.key_schema import Schema
 
-__all__ = ["load_schema"]
-
 SCHEMAS = ("recipe", "site")
 _SCHEMA_LINE = re.compile(r"^# *yaml-language-server *:[^\r\n]*\r?\n?", re.MULTILINE)
 

@@ -11,8 +11,6 @@ import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-__all__: list[str] = []
-
 SCRIPTS = {
     "bash": r"""# Completion of tokenmill. In ~/.bashrc: eval "$(tokenmill completion bash)"
 _tokenmill() {

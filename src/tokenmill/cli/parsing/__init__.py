@@ -12,5 +12,3 @@ Each step below names its module, and what that module translates::
 A word from another program is accepted if it means the same here. If it means something else, the error
 suggests a complete command.
 """
-
-__all__: list[str] = []

@@ -10,8 +10,6 @@ from typing import NamedTuple
 from tokenmill.api.arguments import DRY_RUN
 from tokenmill.cli.parsing.vocabulary import OUTPUT_NAMES
 
-__all__: list[str] = []
-
 FILE_NAME = r"(?i:.*\.(?:jsonl?|[ct]sv|html|md|txt|ya?ml|parquet|xlsx|out|log|safetensors|bin|pt|onnx|zip))"
 """Matches a name with a file extension, which is therefore not meant as a folder."""
 DTYPE_NAMES = {"bf16": "bfloat16", "f32": "float32", "fp32": "float32", "float": "float32"}

@@ -16,8 +16,6 @@ from tokenmill.cli.parsing.words import suggest
 from tokenmill.config.typos import correct_typo
 from tokenmill.errors import TokenmillError
 
-__all__: list[str] = []
-
 _MIN_ABBREVIATION = 5
 """Minimum length of an abbreviated command. Shorter prefixes, such as doc and data, are other words."""
 _YAML = (".yaml", ".yml")

@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.files.paths import is_run
 
-__all__: list[str] = []
-
 _RUNS_FOLDER = "runs"
 _PATH_METAVAR = re.compile(r"\b(FILE|FOLDER|DIR|PATH|MODEL|RUN|SCENARIO)\b")
 _PATH_PARAMETERS = {"run_dir", "recipe", "site", "hardware", "folder", "folders", "source", "shard", "name"}

@@ -6,8 +6,6 @@ tokenmill lacks.
 
 from typing import NamedTuple
 
-__all__: list[str] = []
-
 EXAMPLES = {
     "recipes": "recipes sft",
     "plan": "plan own-model --data my-texts",

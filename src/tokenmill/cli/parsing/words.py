@@ -32,8 +32,6 @@ from tokenmill.cli.parsing.vocabulary import (
 from tokenmill.config.typos import correct_typo
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _FORMATS = {"json": ["--json"], "table": [], "text": []}
 """The words that replace ``--format VALUE`` in a command that has no ``--format`` option."""
 _KEY_NAME = r"(?:api.?keys?|(?:hf.|hub.|use.auth.)?token)"

@@ -10,5 +10,3 @@ For jobs from before 0.6, ``kinds`` infers the role of a job, and ``homes`` the 
 
 This package writes nothing. The next driver of the run records the results.
 """
-
-__all__: list[str] = []

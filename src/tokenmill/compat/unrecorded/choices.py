@@ -21,8 +21,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import read_run
 
-__all__ = ["keep_begun_trainings", "keep_begun_without_robots"]
-
 
 def guess_shipped_inputs(run_url: str) -> dict[str, str]:
     """Return the path of each input of a run that seems to be a file shipped with tokenmill.

@@ -15,14 +15,12 @@ from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun
 from tokenmill.config.yaml_values import Override, Values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import begun
-from tokenmill.recipes.editions import EDITION, file_of_edition, has_new_defaults
+from tokenmill.recipes.editions import file_of_edition, has_new_defaults
 from tokenmill.recipes.loading import load_edition, recipe_of_values, select_understood
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.graph import lay_out
-from tokenmill.run_folder.record.fields import RunChoices
-
-__all__: list[str] = []
+from tokenmill.run_folder.record.fields import EDITION, RunChoices
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,8 +11,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.paths import list_folder_names, locate_job_folder, split_job_url
 from tokenmill.storage.names import JOB_YAML
 
-__all__: list[str] = []
-
 
 def guess_home(run_url: str, folder_name: str = "") -> str:
     """Return the path of the run folder at the time when the run's jobs were recorded.

@@ -5,8 +5,6 @@ with it, and identities name the job folders, so the rule can never change. It c
 role instead: reading a role imports the entry, and an identity must not depend on an import.
 """
 
-__all__: list[str] = []
-
 
 def ignores_diagnostic_options(entry: str) -> bool:
     """Return whether diagnostic options are excluded from the identity of an entry's jobs."""

@@ -11,8 +11,6 @@ from tokenmill.run_folder.files.paths import is_job, locate_run_file
 from tokenmill.run_folder.record.fields import EarlierJob, RunRecord, RunSoftware
 from tokenmill.storage.names import JOB_YAML
 
-__all__: list[str] = []
-
 
 def guess_record(run_url: str) -> RunRecord:
     """Return an inferred record for a run that has none.

@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.moved import current_name
 
-__all__: list[str] = []
-
 _ROLES = {
     "alignment.adapter_models.run_import": "import",
     "alignment.adapters.run_merge": "conversion",

@@ -16,7 +16,6 @@ from tokenmill.storage.model_files import choose_weights, read_weight_map
 if TYPE_CHECKING:
     from tokenmill.data.encoders import SequenceClassifier
 
-__all__: list[str] = []
 
 PACKAGES = ("transformers", "torch")
 """The optional packages that an encoder model needs."""

@@ -23,8 +23,6 @@ from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.base.jit.arrays import copy_into
 from tokenmill.data.words.hashes import ONE
 
-__all__: list[str] = []
-
 Bytes = npt.NDArray[np.uint8]
 Ints = npt.NDArray[np.int32]
 Longs = npt.NDArray[np.int64]

@@ -29,8 +29,6 @@ from tokenmill.data.classifiers import fasttext_output as output
 from tokenmill.data.text.mapped import map_file
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["HasLabels", "TextModel", "check_labels", "load_text_model", "local_file", "read_labels"]
-
 LABEL_PREFIX = "__label__"
 _MAGIC = 793712314
 _VERSIONS = (11, 12)

@@ -12,8 +12,6 @@ import numpy as np
 from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.classifiers.fasttext_kernel import Doubles, Floats, Ints
 
-__all__: list[str] = []
-
 _EPSILON = 1e-5  # fastText adds it before every logarithm
 
 

@@ -21,8 +21,6 @@ from tokenmill.data.classifiers import fasttext_kernel as kernel
 from tokenmill.data.classifiers.fasttext_model import LABEL_PREFIX
 from tokenmill.data.document import ByteSink
 
-__all__: list[str] = []
-
 END = b"</s>"
 _MAGIC = 793712314
 _VERSION = 12

@@ -28,8 +28,6 @@ from tokenmill.base.environment import variable
 from tokenmill.data.classifiers.index_settings import IndexSettings
 from tokenmill.storage.retries import Backoff
 
-__all__: list[str] = []
-
 _TIMEOUT_SECONDS = 15.0
 """Timeout for a package's page, as in pip. A node's firewall may drop packets without an answer."""
 _FILE_TIMEOUT_SECONDS = 180.0

@@ -19,8 +19,6 @@ from urllib.parse import quote
 from tokenmill.base import system
 from tokenmill.errors import InputError
 
-__all__: list[str] = []
-
 PYPI = "https://pypi.org/simple"
 _SYSTEM_FOLDER = Path("/etc")
 

@@ -20,8 +20,6 @@ from tokenmill.base.environment import variables
 from tokenmill.data.classifiers.index_settings import IndexSettings, read_index_settings
 from tokenmill.errors import InputError, StorageError, TokenmillError
 
-__all__: list[str] = []
-
 WHEEL_PLATFORM = ("--python-version", "3.11", "--platform", "manylinux2014_x86_64", "--platform", "any")
 """Options that make pip choose the same wheel on every machine. The wheel is never installed."""
 FIX = "check the network and the index (PIP_INDEX_URL or pip.conf; UV_DEFAULT_INDEX or uv.toml) and run again"

@@ -4,5 +4,3 @@
 
 ``layout`` implements tokenization's option ``repositories``.
 """
-
-__all__: list[str] = []

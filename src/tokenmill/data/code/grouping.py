@@ -22,15 +22,14 @@ from tokenmill.config.values import check_range
 from tokenmill.data.code.parts import join_files, repository_of
 from tokenmill.data.document import Document, Frame, read_frames, read_lines, to_line
 from tokenmill.data.filters.code_origin import path_of
-from tokenmill.data.readers import ReaderConfig, account_of, open_piece, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, open_piece, read_documents
 from tokenmill.data.source_files.spool import Spool, temporary_file
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__: list[str] = []
 
 _NUM_HASHES = 1 << 64
 _SORTED = "sorted"

@@ -30,8 +30,6 @@ from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _Item = str | int
 """A piece of text that is still to be tokenized, or the token id of a marker."""
 

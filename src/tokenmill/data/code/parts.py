@@ -18,8 +18,6 @@ from tokenmill.data.source_files.licences import join_licences
 from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 
 def repository_of(document: Document) -> str:
     """Return the name of a file's repository, or "" if it has none."""

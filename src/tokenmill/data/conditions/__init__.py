@@ -8,5 +8,3 @@
 >>> [test.column for test in list_tests(parse_condition("score >= 3 and not lang in ('de', 'fr')"))]
 ['score', 'lang']
 """
-
-__all__: list[str] = []

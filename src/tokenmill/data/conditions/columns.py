@@ -14,8 +14,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.kept_rows import restore_values, spell_cells
 from tokenmill.data.row_layout import RowLayout, find_free_name, list_text_cells
 
-__all__: list[str] = []
-
 _ABSENT = object()
 _IN_NULL = object()
 """Lookup result for a field inside an object that is null in this row."""

@@ -25,8 +25,6 @@ from tokenmill.data.conditions.columns import Cell
 from tokenmill.data.conditions.syntax import NUMBER, ColumnTest
 from tokenmill.data.formats.cells import cell_parser
 
-__all__: list[str] = []
-
 _ORDERINGS: Mapping[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt,
     "<=": operator.le,

@@ -20,8 +20,6 @@ from typing import Literal, NamedTuple
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 Value = Decimal | str | bool
 NUMBER = r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{1,4})?"
 _TOKEN = lazy_pattern(

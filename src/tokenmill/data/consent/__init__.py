@@ -2,5 +2,3 @@
 
 The robots.txt format itself is parsed in ``data.terms_of_use``.
 """
-
-__all__: list[str] = []

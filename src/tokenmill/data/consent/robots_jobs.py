@@ -20,14 +20,13 @@ from tokenmill.config.values import added
 from tokenmill.data.filters.robots_index import key_of, key_range, pack_answer, write_part
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.warc import Response, read_responses
-from tokenmill.data.readers import account_of, open_piece
+from tokenmill.data.readers import open_piece
+from tokenmill.data.task_reading import account_of
 from tokenmill.data.terms_of_use.licences import absolute_url
 from tokenmill.data.terms_of_use.robots_txt import MAX_BYTES, PATH, list_crawlers, parse_robots, split_url
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__ = ["RobotsJobConfig", "run_index", "run_records"]
 
 _GROUP_ROWS = 4096
 """Row groups are small, since a shard of ``run_index`` reads only a narrow range of each file."""

@@ -32,8 +32,6 @@ from typing import Any
 from tokenmill.data.datatrove_blocks.filters import FILTERS, replace_patterns
 from tokenmill.data.datatrove_blocks.splitting import CachedSplitter, WordCache
 
-__all__: list[str] = []
-
 COMPARED = {
     "datatrove": ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.10.1"),
     "spacy": tuple(f"3.8.{patch}" for patch in (2, 3, 4, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 18, 21)),

@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill.data.datatrove_blocks.ngrams import RepeatedNgrams
 from tokenmill.data.datatrove_blocks.splitting import is_ordinary
 
-__all__: list[str] = []
-
 _ELLIPSES = ("...", "…")
 _FASTER_PATTERNS = {re.compile(r"\n{2,}"): re.compile(r"\n\n\n*"), re.compile("\n+"): re.compile(r"\n\n*")}
 """Maps datatrove's patterns to faster ones with the same matches.

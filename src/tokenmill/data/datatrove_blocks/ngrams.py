@@ -8,8 +8,6 @@ change a result.
 import numpy as np
 import numpy.typing as npt
 
-__all__: list[str] = []
-
 _BASE = 0x7F4A7C15
 _INVERSE = pow(_BASE, -1, 2**32)
 

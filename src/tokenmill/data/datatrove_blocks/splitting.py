@@ -17,8 +17,6 @@ from collections import defaultdict
 from itertools import filterfalse, pairwise
 from typing import Any
 
-__all__: list[str] = []
-
 MAX_CACHE_BYTES = 64 * 2**20
 """Estimated size beyond which the cache is emptied before the next text."""
 _CHUNK_BYTES = 200  # estimated overhead of a cache entry and its two strings

@@ -22,5 +22,3 @@ suffix arrays) are found per range of hashes or windows and removed per input sh
 >>> round(match_probability(0.8, SignaturesConfig()), 3)
 0.924
 """
-
-__all__: list[str] = []

@@ -12,8 +12,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts
 
-__all__: list[str] = []
-
 Words = npt.NDArray[np.uint64]
 
 _LANES = 32

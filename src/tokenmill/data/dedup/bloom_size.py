@@ -12,14 +12,13 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
-
-__all__ = ["COUNTS", "CountConfig", "read_num_items", "run_count"]
 
 COUNTS = "counts"
 """Name of the counting job's output, and of the Bloom filter's input that reads it."""

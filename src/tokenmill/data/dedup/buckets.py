@@ -36,8 +36,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
-__all__ = ["BucketsConfig", "run_buckets"]
-
 _ROW_BYTES = 64
 """Working memory per row: hashes, checks, numbers, the hash table and the pairs."""
 _MIN_BLOCK_ROWS = 1024

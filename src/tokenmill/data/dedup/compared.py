@@ -21,8 +21,6 @@ from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.data.words.hashes import Bytes, Hashes
 
-__all__: list[str] = []
-
 PLAIN = 1
 """Flag in stored files: texts were compared in plain form. The first release compared raw texts."""
 NUMBERS = 2

@@ -23,8 +23,6 @@ from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.dedup.signatures import Ids
 from tokenmill.run_folder.task.world import TaskWorld
 
-__all__ = ["Pairs", "Parents"]
-
 Pairs = npt.NDArray[Any]
 """[pairs, 2]: the numbers of two documents that belong to the same cluster."""
 Parents = npt.NDArray[Any]

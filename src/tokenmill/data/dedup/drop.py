@@ -35,8 +35,6 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["DuplicateFilterConfig", "run_filter"]
-
 _MAX_PAIRS_SHOWN = 8
 _MAX_REMEMBERED = 2000  # excerpts of each kind that wait for their partner in an example pair
 _MAX_DOMAINS = 50

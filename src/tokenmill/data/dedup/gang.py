@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.listing.file_formats import is_splittable
 from tokenmill.run_folder.task.world import TaskWorld
 
-__all__: list[str] = []
-
 INDEX = "index"
 """Name of the input with an index of earlier documents, if the job has one."""
 _SIGNING_SECONDS = 24 * 3600.0

@@ -37,8 +37,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
-__all__ = ["DedupIndexConfig", "run_index"]
-
 Bits = npt.NDArray[np.uint8]
 _BLOCK_ROWS = 1 << 20
 

@@ -39,7 +39,8 @@ from tokenmill.data.dedup.tables import (
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import normalise
 from tokenmill.data.writers import WriterConfig
@@ -47,16 +48,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
-
-__all__ = [
-    "HashesConfig",
-    "LineFilterConfig",
-    "LineRepeatsConfig",
-    "LineRules",
-    "run_filter",
-    "run_hashes",
-    "run_repeats",
-]
 
 _USUAL_HOST = re.compile(r"https?://([a-z0-9.-]+)[/?#]")
 _MAX_SHOWN = 20

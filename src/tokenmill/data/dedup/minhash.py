@@ -34,7 +34,7 @@ from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
 from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
 from tokenmill.data.dedup.compared import compared_words
-from tokenmill.data.dedup.drop import DuplicateFilterConfig, run_filter
+from tokenmill.data.dedup.drop import run_filter
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash_kernels import Hashes32, hash_bands, hash_prose, is_prose
@@ -58,14 +58,10 @@ __all__ = [
     "BucketsConfig",
     "ClustersConfig",
     "DedupIndexConfig",
-    "DuplicateFilterConfig",
-    "SignaturesConfig",
     "run_buckets",
     "run_clusters",
     "run_filter",
     "run_index",
-    "run_signatures",
-    "run_together",
 ]
 _UINT64_MASK = (1 << 64) - 1
 _MIN_ROWS_FOR_32_BITS = 4

@@ -22,8 +22,6 @@ from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.words.hashes import Bytes, Hashes, Ints
 from tokenmill.data.words.table import normals_of
 
-__all__: list[str] = []
-
 NUMBER = np.uint64(0xB89E6875B980C644)
 """The hash of the word "0", to which every number is normalised unless numbers are distinguished."""
 _NGRAMS_PER_PASS = 2048

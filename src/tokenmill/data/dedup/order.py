@@ -27,8 +27,6 @@ from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.words.hashes import Bytes
 
-__all__ = ["PriorityConfig"]
-
 _LAST = (1 << 64) - 1
 _SIGN = 1 << 63
 _DOUBLE = struct.Struct("<d")

@@ -23,8 +23,6 @@ from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Integer, Ints, blank
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
 
-__all__: list[str] = []
-
 Places = npt.NDArray[np.int64]
 
 

@@ -29,7 +29,8 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, rows_of_files, r
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.words import Hashes
 from tokenmill.data.writers import WriterConfig
@@ -37,15 +38,6 @@ from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
-
-__all__ = [
-    "SentenceFilterConfig",
-    "SpanRepeatsConfig",
-    "SpansConfig",
-    "run_filter",
-    "run_repeats",
-    "run_spans",
-]
 
 _MAX_SHOWN = 8
 _POSITION_BITS = np.uint64(32)

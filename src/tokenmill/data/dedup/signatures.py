@@ -35,8 +35,6 @@ from tokenmill.data.document import ByteSink
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["Band", "Ids", "Rows", "SignatureFiles"]
-
 Rows = npt.NDArray[np.uint64]
 Ids = npt.NDArray[Any]
 """Numbers of documents: uint32 where these suffice, else uint64."""

@@ -20,14 +20,12 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_lazily, report_reading
+from tokenmill.data.readers import Account, ReaderConfig, read_lazily
 from tokenmill.data.row_text import RowText
-from tokenmill.data.task_reading import keep_rows
+from tokenmill.data.task_reading import account_of, keep_rows, report_reading
 from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
-
-__all__: list[str] = []
 
 _FIRST_ROWS = 1024
 _MAX_SINGLE_SHARE = 0.1

@@ -45,7 +45,8 @@ from tokenmill.data.dedup.tables import Rows, comparison_flags, distinct, rows_o
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
@@ -54,16 +55,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import workload
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = [
-    "SubstringFilterConfig",
-    "SubstringsConfig",
-    "SuffixesConfig",
-    "Unit",
-    "run_filter",
-    "run_repeats",
-    "run_suffixes",
-]
 
 Unit = Literal["tokens", "bytes"]
 _MAX_SHOWN = 8

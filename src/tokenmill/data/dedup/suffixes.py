@@ -38,8 +38,6 @@ from tokenmill.data.document import ByteSink
 from tokenmill.data.text.mapped import BinaryFormat, map_format
 from tokenmill.errors import ConfigError, FormatError
 
-__all__: list[str] = []
-
 Units = npt.NDArray[Any]
 Places = npt.NDArray[np.int64]
 Digits = npt.NDArray[np.uint64]

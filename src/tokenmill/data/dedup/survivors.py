@@ -23,8 +23,6 @@ from tokenmill.data.dedup.components import Parents, answer, send
 from tokenmill.data.dedup.signatures import Ids, Rows
 from tokenmill.run_folder.task.world import TaskWorld
 
-__all__ = ["Clusters", "Marks", "SortKeyBlocks"]
-
 SURVIVES = 1 << 63
 """Flag stored with a cluster's size: this document is the survivor."""
 EARLIER = 1 << 62

@@ -39,8 +39,6 @@ from tokenmill.data.dedup.survivors import (
 from tokenmill.data.dedup.tables import distinct
 from tokenmill.errors import StorageError
 
-__all__ = ["Sweeps", "range_documents"]
-
 Array = npt.NDArray[Any]
 _DOCUMENT_BYTES = 80
 """Worst-case memory per document of a range, including its share of the buffers.

@@ -20,8 +20,6 @@ from tokenmill.data.document import ByteSink, first_key
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.run_folder.jobs.job import Piece, Task
 
-__all__: list[str] = []
-
 Rows = npt.NDArray[np.uint64]
 
 VERSION = 2

@@ -12,23 +12,6 @@ from typing import Literal
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.workload import Division, InputCost, Workload
 
-__all__ = [
-    "Method",
-    "bloom_count",
-    "bloom_fill",
-    "bloom_filter",
-    "buckets",
-    "clusters",
-    "exact_hashes",
-    "hashes",
-    "index",
-    "minhash",
-    "removal",
-    "repeats",
-    "together",
-    "with_counted_bloom",
-]
-
 Method = Literal["lines", "sentences", "tokens", "bytes"]
 """The unit in which repeated parts of documents are found. Tokens and bytes are for substrings."""
 

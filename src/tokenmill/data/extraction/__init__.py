@@ -12,5 +12,3 @@
 >>> Budget(max_tags=2).breach("<p>One.</p><p>Two.</p>")
 'too_many_tags'
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from collections.abc import Callable, Sequence
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.prepare import ITEM
 
-__all__: list[str] = []
-
 # The scripts without spaces: Thai, Lao, Burmese, Khmer, kana and Chinese characters.
 _UNSPACED_SCRIPTS = (
     "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff"

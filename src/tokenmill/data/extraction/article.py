@@ -25,8 +25,6 @@ from tokenmill.data.extraction.prepare import prepare_html, protect_text, restor
 from tokenmill.data.extraction.tables import is_data, table_text
 from tokenmill.data.text.caching import cache_short
 
-__all__: list[str] = []
-
 
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())

@@ -7,8 +7,6 @@ row. The limits bound these by counting in the text alone, so the same pages are
 import re
 from dataclasses import dataclass
 
-__all__ = ["Budget"]
-
 _TAG = re.compile(r"<(/?)([a-z][a-z0-9:-]*)", re.IGNORECASE | re.ASCII)
 _LONG_TAG = 4_000
 """Attributes are counted only in tags longer than this."""

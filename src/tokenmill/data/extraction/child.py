@@ -22,8 +22,6 @@ from typing import Any, BinaryIO
 from tokenmill.data.extraction.extractors import extractor_of
 from tokenmill.errors import VersionError
 
-__all__: list[str] = []
-
 REQUEST = struct.Struct("<Q")
 ANSWER = struct.Struct("<BQd")
 # The status of an answer. READY or MISSING (a package is absent or has the wrong version) is sent once, at

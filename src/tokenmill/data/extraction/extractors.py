@@ -19,8 +19,6 @@ from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 
-__all__ = ["Extractor", "fast"]
-
 Extractor = Callable[[str], str]
 
 

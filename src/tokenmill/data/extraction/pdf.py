@@ -27,8 +27,6 @@ from tokenmill.data.extraction.pdf_glyphs import MAX_RAISE_EM, Glyph, Glyphs, jo
 from tokenmill.data.extraction.pdf_layout import PdfLine, text_of
 from tokenmill.data.extraction.pdf_margins import without_running_lines
 
-__all__ = ["pdf_extractor"]
-
 _LINE = re.compile(r"[^\s\x02][^\r\n\x02]*\x02?")
 """Matches a line. PDFium replaces a hyphen and the line end after it with U+0002."""
 _MONOSPACE = re.compile(rb"mono(?!type)|courier|consol|menlo|typewriter|nimbusmon|(cm|sf)tt", re.IGNORECASE)

@@ -12,8 +12,6 @@ from itertools import groupby
 
 from tokenmill.data.extraction.pdf_glyphs import MIN_WORD_GAP_EM, Glyph
 
-__all__ = ["RIGHT_TO_LEFT", "find_fault", "is_mostly_right_to_left", "logical_text"]
-
 RIGHT_TO_LEFT = re.compile("[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc]")
 _CLASSES = {"L": "L", "R": "R", "AL": "R", "EN": "9", "AN": "9", "CS": ".", "ES": ".", "ET": "%"}
 """Maps Unicode's bidirectional classes to the letters that the next two patterns match.

@@ -12,8 +12,6 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-__all__ = ["MAX_RAISE_EM", "MIN_WORD_GAP_EM", "Glyph", "Glyphs", "join_accents"]
-
 MAX_RAISE_EM = 0.6
 """Largest distance between baselines within one line, as for a superscript."""
 _MARKS = {accent: unicodedata.normalize("NFKD", accent)[1] for accent in "´¨¯¸˘˙˚˛˜˝"} | dict(

@@ -13,8 +13,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, pairwise
 
-__all__ = ["Page", "PdfLine", "text_of"]
-
 # The start of a list item or of a reference: a bullet, a dash, "a) ", "1. " or "[1] ".
 _ITEM = re.compile(r"[•◦▪■●○‣∙·*\uf0a7\uf0b7]|[-–] |\(?(?:\d{1,2}|[a-z])\) |\d{1,2}\. |\[\w+\] [A-Z]")
 _CAPTION = re.compile(r"(?:Figure|Fig\.|Table) [\d.]+: ")

@@ -15,8 +15,6 @@ from itertools import pairwise
 
 from tokenmill.data.extraction.pdf_layout import Page, PdfLine
 
-__all__ = ["without_running_lines"]
-
 _ROMAN_UNITS = ("", "i", "ii", "iii", "iv", "v", "vi", "vii", "viii", "ix")
 _ROMAN = {"x" * (value // 10) + _ROMAN_UNITS[value % 10]: value for value in range(1, 40)}
 _NUMBER = re.compile(rf"\d{{1,9}}|\b(?:{'|'.join(_ROMAN)})\b")

@@ -15,8 +15,6 @@ from typing import Any
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 _PLACEHOLDERS = {"\n": "\U0001d0f0", "\t": "\U0001d0f1", " ": "\U0001d0f2"}
 """Placeholders for white space during extraction. They are Byzantine musical symbols: extractors remove
 unprintable characters, letters would form words, and no page needs these."""

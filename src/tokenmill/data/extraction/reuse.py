@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from tokenmill.data.extraction.worker import Worker
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 _idle: dict[int, Worker] = {}
 """The worker that each thread has kept."""
 # A fork must neither use its parent's process nor hold its input open. Dropping a worker closes the pipes.

@@ -10,8 +10,6 @@ import itertools
 import re
 from collections.abc import Sequence
 
-__all__ = ["is_data", "table_text"]
-
 _BAR = re.compile(r"(?<!\\)\|")
 _MAX_CELL = 200
 """Longest cell of a data table, in characters."""

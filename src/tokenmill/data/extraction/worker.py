@@ -22,8 +22,6 @@ from tokenmill.data.extraction import child
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.errors import MissingExtraError, TokenmillError
 
-__all__ = ["Extraction", "Worker"]
-
 _ATTEMPTS = 3
 _START = "import sys; sys.path[:] = {path!r}; from {module} import main; main()"
 """The child's start-up code, which gives it this process's module search path."""

@@ -11,5 +11,3 @@ modules hold a built-in block with its config, and ``data.builtin_blocks`` lists
 >>> GopherQuality(GopherQualityConfig()).judge(Document(id="a", text="Too short."))
 'too_few_words'
 """
-
-__all__: list[str] = []

@@ -23,8 +23,6 @@ from tokenmill.errors import FixScope, TokenmillError
 from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.run_folder.task.document_faults import DocumentFault
 
-__all__ = ["Block", "Filter", "OnDrop", "Tally"]
-
 OnDrop = Callable[[Document, str, str], None]
 """A callback for a dropped document. It gets the document, the block's name and the reason."""
 

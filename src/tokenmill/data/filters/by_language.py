@@ -12,8 +12,6 @@ from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityCo
 from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig
 from tokenmill.data.filters.model_languages import language_code
 
-__all__: list[str] = []
-
 QualityConfig = GopherRepetitionConfig | GopherQualityConfig | C4QualityConfig | FineWebQualityConfig
 QUALITY_FILTERS: Mapping[type, Callable[[Any], Filter]] = {
     GopherRepetitionConfig: GopherRepetition,

@@ -22,8 +22,6 @@ from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words.languages import DEFAULT, check_code
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["C4BadWords", "C4BadWordsConfig"]
-
 WITHOUT_SPACES = ("ja", "th", "zh")
 """Languages in which bad words match without word boundaries."""
 

@@ -11,8 +11,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
 
-__all__ = ["C4Paragraphs", "C4ParagraphsConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class C4ParagraphsConfig:

@@ -23,8 +23,6 @@ from tokenmill.data.filters.c4_structure import StructuredC4, has_notation
 from tokenmill.data.text.plain import bytes_of
 from tokenmill.data.text.prose import KINDS_KEY, prose_of
 
-__all__: list[str] = []
-
 _BUTTON = lazy_pattern(
     r"[(«<←]*+ ?(?:advertisements?|ad|sponsored|share|share this|tweet|print|quote|reply|close|menu|play|tags"
     r"|subscribe|log ?in|sign (?:in|up)|register now|follow us|attachments|loading|go back|skip ad|\[edit]"

@@ -23,8 +23,6 @@ from tokenmill.data.words.hashes import BLANKS, Bytes, blank_width
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import break_width, strip_span
 
-__all__ = ["C4Quality", "C4QualityConfig"]
-
 LONG_WORD, NO_END, FEW_WORDS, LOREM_IPSUM, JAVASCRIPT, CURLY_BRACKET, POLICY = range(1, 8)
 FAULTS = (
     "",

@@ -29,8 +29,6 @@ from tokenmill.data.text.plain import Plain
 from tokenmill.data.text.prose import KINDS_KEY, Prose, ProseLine, prose_of
 from tokenmill.data.text.structure import TABLES
 
-__all__ = ["StructuredC4"]
-
 _TOO_SHORT = (FEW_WORDS, NO_END)
 _NUMBER = r"(?:[0-9]{1,9}|[A-Za-z]|[ivx]{2,7}|[IVX]{2,7})[.)]"
 _ITEM = re.compile(rf"[ \t]*(?:[-*+]|{_NUMBER}) ")

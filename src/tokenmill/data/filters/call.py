@@ -21,8 +21,6 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, read_rewrite_unit
 from tokenmill.errors import ConfigError
 
-__all__ = ["Call", "CallConfig"]
-
 Judge = Callable[[Document], Any]
 
 

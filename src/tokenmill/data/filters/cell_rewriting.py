@@ -34,8 +34,6 @@ from tokenmill.data.text.json_text import (
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError, FormatError, TokenmillError
 
-__all__: list[str] = []
-
 RewriteUnit = Literal["cell", "line", "unknown"]
 Judge = Callable[[Document], str | None]
 Process = Callable[[Iterator[Document]], Iterable[Document]]

@@ -12,8 +12,6 @@ from typing import Literal
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 
-__all__ = ["Citations", "CitationsConfig"]
-
 _C4 = r"\[\d*]|\[edit]|\[citation needed]"
 _LISTS = r"\[\d{1,3}(?:\s?[,–-]\s?\d{1,3}){1,9}]"
 _WIKI = (

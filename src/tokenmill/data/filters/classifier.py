@@ -18,8 +18,6 @@ from tokenmill.data.text.plain import plain_of, source_pieces
 from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.errors import ConfigError
 
-__all__ = ["Classifier", "ClassifierConfig", "LabelScore"]
-
 _PARAGRAPH_START = re.compile(r"^[^\S\n]*\S", re.MULTILINE)
 _ENDS = re.escape("".join(sorted(SENTENCE_ENDS)))
 # A sentence ends at punctuation that is followed by white space. Chinese and Japanese punctuation needs no

@@ -10,8 +10,6 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache
 
-__all__: list[str] = []
-
 _EXTENSIONS = """
 ABAP: abap
 Ada: adb ads ada

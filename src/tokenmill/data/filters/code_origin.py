@@ -23,8 +23,6 @@ from tokenmill.data.filters.licence_names import PERMISSIVE, ROW_AS_SOURCE, find
 from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import ConfigError
 
-__all__ = ["CodeLanguage", "CodeLanguageConfig", "CodeLicence", "CodeLicenceConfig"]
-
 _SPDX_TOKEN = re.compile(r"\(|\)|[^\s()]+")
 """Splits an SPDX expression into parentheses, operators and licence ids."""
 _EXCLUSIONS = ("binary", "broken_notebook", "lfs_pointer", "link", "not_utf8", "submodule", "too_large")

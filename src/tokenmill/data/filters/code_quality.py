@@ -19,8 +19,6 @@ from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.text.plain import plain_of
 
-__all__ = ["CodeQuality", "CodeQualityConfig"]
-
 _MARKUP_LANGUAGES = frozenset(
     ("HTML", "JSON", "Markdown", "Roff", "Roff Manpage", "SMT", "TeX", "Text", "XML")
 )

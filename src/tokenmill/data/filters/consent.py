@@ -18,8 +18,6 @@ from tokenmill.data.terms_of_use.signals import DIRECTIVES, Signal
 from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["Consent", "ConsentConfig", "RobotsTxt", "RobotsTxtConfig", "recorded_names"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RobotsTxtConfig:

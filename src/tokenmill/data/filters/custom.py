@@ -27,8 +27,6 @@ from tokenmill.data.filters.cell_rewriting import Rewrite
 from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate, read_rewrite_unit
 from tokenmill.errors import ConfigError, TokenmillError
 
-__all__ = ["CustomBlock", "block_of", "find_class", "with_kind"]
-
 _EXAMPLE = "mine.rules.Short"
 _EXPECTED = {
     "judge": "judge(self, document) -> bool | str | None",

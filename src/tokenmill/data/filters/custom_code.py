@@ -16,8 +16,6 @@ from tokenmill.data.filters.cell_rewriting import RewriteUnit
 from tokenmill.data.filters.regex import MAX_REASON_CHARS, check_reason
 from tokenmill.errors import ConfigError, TokenmillError
 
-__all__: list[str] = []
-
 _NO_REASON = "not_kept"
 """The drop reason when custom code drops a document without giving one."""
 

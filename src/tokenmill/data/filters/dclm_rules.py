@@ -20,8 +20,6 @@ from tokenmill.base.extras import optional
 from tokenmill.data.words.chunks import ngram_hashes
 from tokenmill.data.words.languages import unicode_words
 
-__all__ = ["Ngrams", "clean", "count_words", "line_fault", "phrase_patterns", "repeated_shares", "segments"]
-
 _WORD_START = lazy_pattern(r"(?<![^ \t-\r\0])[^\W_]")
 _HOST_CHARACTERS = string.ascii_letters + string.digits + "#%+-.:=@_~"
 _PATH = lazy_pattern(f"[{re.escape(_HOST_CHARACTERS)}&()/?]*")

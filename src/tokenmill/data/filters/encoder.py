@@ -21,8 +21,6 @@ from tokenmill.data.words.languages import check_code
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__ = ["EncoderClassifier", "EncoderConfig"]
-
 # A window is a group of documents that are sorted by length together, and then batched.
 _WINDOW_DOCUMENTS = 2048
 _WINDOW_BYTES = 32_000_000

@@ -16,8 +16,6 @@ from tokenmill.data.filters.gopher_quality import GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetitionConfig
 from tokenmill.errors import ConfigError
 
-__all__ = ["TABLE", "LanguageRules", "language_codes", "rules_of", "two_letter_codes"]
-
 TABLE = Path(__file__).with_suffix(".txt")
 _OFF = 1.0
 """A limit that turns a rule off, since no share can exceed it."""

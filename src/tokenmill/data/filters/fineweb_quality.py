@@ -18,8 +18,6 @@ from tokenmill.data.words.hashes import BLANKS, PRIME, SEED, Bytes, mix_hash
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import blank_at, is_new, new_set
 
-__all__ = ["FineWebQuality", "FineWebQualityConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class FineWebQualityConfig:

@@ -19,8 +19,6 @@ from tokenmill.data.words.hashes import BLANKS, Bytes
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import blank_at, break_width
 
-__all__ = ["GopherQuality", "GopherQualityConfig"]
-
 BULLET, ELLIPSIS = 1, 2
 """Codes of the marks that ``mark_at`` finds: a bullet may begin a line, and an ellipsis may end one."""
 _DCLM_BULLETS = "-*•●"

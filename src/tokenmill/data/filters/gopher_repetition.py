@@ -20,8 +20,6 @@ from tokenmill.data.words.hashes import BLANKS, HASH_BASE, ONE, PRIME, SEED, Byt
 from tokenmill.data.words.languages import check_code
 from tokenmill.data.words.lines import is_new, new_set, num_characters, strip_span
 
-__all__ = ["GopherRepetition", "GopherRepetitionConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class GopherRepetitionConfig:

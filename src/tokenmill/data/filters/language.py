@@ -24,8 +24,6 @@ from tokenmill.data.filters.language_thresholds import list_rarely_recognized_la
 from tokenmill.data.text.plain import NO_BREAK_SPACES, plain_of
 from tokenmill.errors import ConfigError
 
-__all__ = ["Language", "LanguageConfig"]
-
 _MAX_TOTAL_SCORE = 1.01
 """Upper bound for the sum of two languages' scores.
 

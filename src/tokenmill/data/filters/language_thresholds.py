@@ -13,8 +13,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__: list[str] = []
-
 TABLE = Path(__file__).with_suffix(".txt")
 MIN_RECOGNIZED_SHARE = 0.5
 """If the model recognizes a smaller share of a language, most of its text is lost at any threshold."""

@@ -6,8 +6,6 @@ The licence filter and the readers of source files use this module.
 import difflib
 import re
 
-__all__: list[str] = []
-
 PERMISSIVE = (
     *("0BSD", "AFL-3.0", "Apache-1.1", "Apache-2.0", "Artistic-2.0", "BlueOak-1.0.0", "BSD-1-Clause"),
     *("BSD-2-Clause", "BSD-2-Clause-Patent", "BSD-3-Clause", "BSD-3-Clause-Clear", "BSL-1.0", "CC0-1.0"),

@@ -18,8 +18,6 @@ from tokenmill.data.filters.cell_rewriting import judge_cells
 from tokenmill.data.table_rows import TableRows
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["MendText", "MendTextConfig"]
-
 # ftfy does not change ASCII text without entities, escapes or control characters.
 _SUSPECT = re.compile(r"[&\x00-\x08\x0b\x0c\r\x0e-\x1f\x7f]")
 

@@ -18,8 +18,6 @@ from tokenmill.data.filters.fineweb2_languages import two_letter_codes
 from tokenmill.data.words.languages import LONGER_CODES
 from tokenmill.errors import InputError
 
-__all__ = ["LanguageCheck", "language_code", "languages_in", "languages_of_card", "model_card"]
-
 _MIN_DOCUMENTS = 20
 """Number of documents to check before the share of other languages can raise an error."""
 _MAX_CHANCE = 0.01

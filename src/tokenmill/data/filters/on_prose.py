@@ -20,8 +20,6 @@ from tokenmill.data.filters.split import Split, SplitConfig
 from tokenmill.data.text.prose import KINDS_KEY, find_body, prose_of
 from tokenmill.data.words import words_of
 
-__all__ = ["keeping_structure"]
-
 _MIN_LANGUAGE_CHARACTERS = 100
 """With less prose than this, the cells of tables and the comments of code show the language better."""
 

@@ -13,15 +13,14 @@ import numpy as np
 from tokenmill.config.values import Place, added_mapping, check_range
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
+from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.picking import find_longest
 from tokenmill.data.extraction.fast.scan import scan
-from tokenmill.data.extraction.fast.text import block_texts, find_size_breach
+from tokenmill.data.extraction.fast.text import find_size_breach
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.language import Language, LanguageConfig, check_thresholds
 from tokenmill.data.filters.sample import draw
 from tokenmill.data.text.html_detection import is_html
-
-__all__ = ["PageLanguage", "PageLanguageConfig"]
 
 _BUDGET = Budget()
 _SAMPLE_CHARACTERS = 200

@@ -24,8 +24,6 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import plain_of
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 
-__all__ = ["Perplexity", "PerplexityConfig", "normalise_line"]
-
 BUCKETS = ("head", "middle", "tail")
 _DIGIT = re.compile(r"\d")
 _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f]")

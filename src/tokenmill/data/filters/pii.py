@@ -28,8 +28,6 @@ from tokenmill.data.filters.pii_phones_v3 import Version3PhoneFinder
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError
 
-__all__ = ["Pii", "PiiConfig"]
-
 _Span = tuple[int, int]
 _Rule = tuple[str, Callable[[str], Iterator[_Span]], tuple[str, ...]]
 """A counter's name, a function that finds the matches in a text, and the replacements for them."""

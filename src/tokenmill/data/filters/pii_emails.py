@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span, narrow_email
 
-__all__: list[str] = []
-
 _LATIN = "A-Za-zÀ-ÖØ-öø-\u02af\u0300-\u036f\u1e00-\u1eff"
 _SPACED = (
     "\u0386\u0388-\u052f\u0531-\u0556\u0561-\u0587\u05d0-\u05ea\u0620-\u0669\u066e-\u06d3\u0900-\u0963"

@@ -13,8 +13,6 @@ import re
 from tokenmill.data.filters.pii_phones import mentions_telephone
 from tokenmill.data.filters.pii_rules import is_of_large_issuer, mentions_card, passes_luhn
 
-__all__: list[str] = []
-
 _WORD_GAP = re.compile(r"[_.: -]+|(?<=[a-z])(?=[A-Z])")
 _SUFFIX = re.compile(
     r"(?:numbers?|num|no|nr|home|work|office|business|personal|private|primary|secondary|main|alt)?\d*",

@@ -12,8 +12,6 @@ import numpy as np
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span, is_card_in_context, is_of_large_issuer, passes_luhn
 
-__all__: list[str] = []
-
 DIGITS = "0123456789０１２３４５６７８９٠١٢٣٤٥٦٧٨٩۰۱۲۳۴۵۶۷۸۹"
 _SEPARATORS = " \xa0\u2009\u202f()（）./\u2010\u2011\u2012\u2013\u2212－-"
 # Maps every digit to "0" and every separator to "-", so that one simple pattern finds the runs.

@@ -25,8 +25,6 @@ from tokenmill.data.filters.pii_rules import Span
 from tokenmill.data.groups import host_of
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 # The regions in which each language is official or widely used. For a language of many countries, only those
 # with the most web pages are listed, since each further region makes more numbers valid by chance.
 _REGIONS_BY_LANGUAGE = {

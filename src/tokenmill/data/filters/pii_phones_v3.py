@@ -4,8 +4,6 @@ from collections.abc import Sequence
 
 from tokenmill.data.filters.pii_phones import Cue, PhoneFinder
 
-__all__: list[str] = []
-
 
 class Version3PhoneFinder(PhoneFinder):
     """Accepts any existing number after a cue such as "phone", however its digits are grouped."""

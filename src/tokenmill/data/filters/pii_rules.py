@@ -13,8 +13,6 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__ = ["find_cards", "find_ipv4", "find_ipv6", "is_personal_in_code", "mask_accents", "narrow_email"]
-
 Span = tuple[int, int]
 _CONTEXT = 60
 """Number of characters on either side of a match that are searched for hints such as "card"."""

@@ -12,8 +12,6 @@ from collections.abc import Iterator, Sequence
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.pii_rules import Span
 
-__all__: list[str] = []
-
 _MAX_LINE = 200
 _STRING = lazy_pattern(
     r"""\\.|"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'|(["'#]|/\*|(?<!\S)//|^\s*(?:\*|--|[;%]) )"""

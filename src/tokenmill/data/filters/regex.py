@@ -9,8 +9,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
 
-__all__ = ["Regex", "RegexConfig", "check_reason", "compile_pattern"]
-
 MAX_REASON_CHARS = 64
 
 

@@ -29,8 +29,6 @@ from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, PATH, Group, fin
 from tokenmill.data.url_lists import name_hash
 from tokenmill.errors import FormatError
 
-__all__ = ["RobotsIndex", "key_of", "key_range", "pack_answer", "write_part"]
-
 _VERSION = 1
 _KEY_BITS = 62
 """Bits of a key. With 62, the keys and the end of their range fit into signed 64-bit integers."""

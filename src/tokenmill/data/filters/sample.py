@@ -11,8 +11,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import ConfigError
 
-__all__ = ["Sample", "SampleConfig", "draw"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SampleConfig:

@@ -17,8 +17,6 @@ from urllib.parse import unquote
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 Found = tuple[int, int, str]
 """The start offset, end offset and type of a secret."""
 _NAME = lazy_pattern(

@@ -26,8 +26,6 @@ from tokenmill.data.filters.secret_rules import Found, entropy
 from tokenmill.data.row_text import RowText
 from tokenmill.errors import ConfigError
 
-__all__ = ["Secrets", "SecretsConfig", "secrets"]
-
 _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
     (name, tuple(marks.split()), lazy_pattern(pattern))
     for name, marks, pattern in (

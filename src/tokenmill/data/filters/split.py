@@ -15,8 +15,6 @@ from tokenmill.data.filters.base import Block
 from tokenmill.data.row_text import read_cells
 from tokenmill.data.text.structure import Span, find_spans
 
-__all__ = ["Split", "SplitConfig", "parts_of"]
-
 _ENDS = tuple(map(re.compile, (r"\n\s*\n", r"\n", r"[.!?。！？]\s*", r"\s")))
 """Split points, in order of preference."""
 _GAP = re.compile(r"\s{0,80}")

@@ -14,8 +14,6 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.sample import draw
 from tokenmill.errors import ConfigError
 
-__all__ = ["Stochastic", "StochasticConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class StochasticConfig:

@@ -13,8 +13,6 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.prose import prose_of
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES
 
-__all__ = ["StructureQuality", "StructureQualityConfig"]
-
 _MIN_ENCODED = 60
 _ENCODED = re.compile(rf"[A-Za-z0-9+/=]{{{_MIN_ENCODED},}}")
 _NOT_LETTERS = bytes(byte for byte in range(128) if not chr(byte).isalpha())

@@ -16,8 +16,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 
-__all__ = ["SymbolLines", "SymbolLinesConfig"]
-
 _LETTERS = re.compile(r"[^\W\d_]")
 _SYMBOL_CLASSES = "PSC"
 """The first letters of the Unicode categories for punctuation, symbols and control characters."""

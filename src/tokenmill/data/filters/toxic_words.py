@@ -32,8 +32,6 @@ from tokenmill.data.list_entries import clean_entry
 from tokenmill.data.words import Hashes, lexicon, words_of
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["ToxicWords", "ToxicWordsConfig"]
-
 _MAX_PHRASE_WORDS = 8
 _WEIGHT_WITHOUT_TAB = re.compile(r"(?:\D[,;] ?\d[\d.,]*| \d+\.\d+)$")
 

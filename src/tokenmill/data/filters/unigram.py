@@ -18,8 +18,6 @@ from tokenmill.data.filters.base import Filter
 from tokenmill.data.words import Hashes, Words, word_hash, words_of
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = ["Unigram", "UnigramConfig"]
-
 _MAX_CACHED_WORDS = 1 << 18
 
 

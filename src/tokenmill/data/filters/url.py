@@ -24,8 +24,6 @@ from tokenmill.data.url_lists import HASHED, WORDS, build_list, open_list, plain
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["Url", "UrlConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class UrlConfig:

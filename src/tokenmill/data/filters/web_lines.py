@@ -19,8 +19,6 @@ from tokenmill.data.filters import dclm_rules
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 
-__all__ = ["WebLines", "WebLinesConfig"]
-
 _COUNTER = re.compile(
     r"(?i)[\d.,]+[km]?\s+(?:likes?|shares?|comments?|retweets?|reposts?|quotes?|bookmarks?|upvotes?|downvotes?"
     r"|downloads?|views?|followers?|replies|reply|votes?|reviews?|items?|posts?|subscribers?)"

@@ -26,8 +26,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.errors import InputError
 
-__all__: list[str] = []
-
 _NULL = Cell()
 _MAX_NAMES = 100
 """Maximum number of column names that an error lists."""

@@ -13,5 +13,3 @@ into shards, and ``shards`` spreads them over processes.
 >>> find_format("rows.CSV"), find_format("rows.jsonl.gz")
 ('csv', 'jsonl.gz')
 """
-
-__all__: list[str] = []

@@ -16,8 +16,6 @@ from tokenmill.data.formats.formulas import escape_formula
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.row_layout import Pairs, RowLayout, list_text_cells
 
-__all__: list[str] = []
-
 Columns = Mapping[str, Sequence[Any]]
 _ReadColumn = Callable[[Sequence[Document]], list[Any]]
 _MARKED_ID = "7"

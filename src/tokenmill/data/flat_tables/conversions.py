@@ -17,8 +17,6 @@ from tokenmill.data.formats.declared_types import (
 )
 from tokenmill.data.row_layout import Pairs, RowLayout
 
-__all__: list[str] = []
-
 _MAX_LISTED = 12
 _JSON_TYPES = ("null", "bool", "int64", "double", "string", "large_string")
 

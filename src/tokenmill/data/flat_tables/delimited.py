@@ -15,8 +15,6 @@ from tokenmill.data.flat_tables.survey import TablePlan
 from tokenmill.data.formats.cells import format_cell
 from tokenmill.data.formats.formulas import INNER_FORMULA, escape_call, escape_formula
 
-__all__: list[str] = []
-
 
 class DelimitedPart(NamedTuple):
     """The encoded lines of one shard of a CSV or TSV file."""

@@ -14,8 +14,6 @@ from tokenmill.data.document import ByteSink
 from tokenmill.data.flat_tables.batches import RowBatch
 from tokenmill.data.flat_tables.survey import TablePlan
 
-__all__: list[str] = []
-
 
 def convert_to_lines(batches: Sequence[RowBatch], plan: TablePlan) -> bytes:
     """Convert a shard's batches to JSON lines."""

@@ -25,8 +25,6 @@ from tokenmill.data.formats.declared_types import (
 )
 from tokenmill.data.formats.tables import ArrowFile
 
-__all__: list[str] = []
-
 _GROUP_BYTES = 32_000_000
 """Target size of a row group, in bytes of Arrow memory."""
 _MAX_CHUNKS = 16

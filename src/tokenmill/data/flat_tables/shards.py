@@ -18,8 +18,6 @@ from tokenmill.data.flat_tables.batches import RowBatch
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.main_module import start_process, without_main_module
 
-__all__: list[str] = []
-
 
 class TableShard(Protocol):
     """A range of consecutive rows that fits into memory."""

@@ -21,8 +21,6 @@ from tokenmill.data.formats.tables import COLUMNS
 from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, load_layout
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 SHARD_BYTES = 4_000_000
 """Size of a shard, in bytes of JSON lines. In memory, a shard takes about ten times as much."""
 Records = list[dict[str, Any]]

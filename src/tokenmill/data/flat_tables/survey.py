@@ -26,8 +26,6 @@ from tokenmill.data.formats.column_types import (
 )
 from tokenmill.data.formats.declared_types import DeclaredType, is_writable, merge_declared, split_type
 
-__all__: list[str] = []
-
 SurveyDepth = Literal["names", "values", "arrays"]
 """The amount of detail that the pass over a table's columns collects.
 

@@ -20,8 +20,6 @@ from tokenmill.data.flat_tables.survey import TablePlan, TableSurvey, parse_date
 from tokenmill.data.formats.cells import format_cell
 from tokenmill.errors import InputError
 
-__all__: list[str] = []
-
 _MAX_ROWS = 1_048_575
 """Maximum number of rows below the header."""
 _MAX_COLUMNS = 16_384

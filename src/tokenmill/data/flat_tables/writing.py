@@ -29,8 +29,6 @@ from tokenmill.data.flat_tables.survey import SurveyDepth, TablePlan, TableSurve
 from tokenmill.data.flat_tables.workbook import check_workbook_size, convert_to_cells, join_workbook
 from tokenmill.data.row_layout import RowLayout
 
-__all__: list[str] = []
-
 ListShards = Callable[[], Iterable[TableShard]]
 """A function that lists a table's shards. It must return the same shards at each call."""
 BeforeRenaming = Callable[[str], None]

@@ -19,5 +19,3 @@ file name, and ``reading`` has the readers' config and shared logic.
 >>> merge_types(infer_type({"score": 1}), infer_type({"score": 0.5, "tags": ["a"]}))
 {'score': 'float64', 'tags': ['string']}
 """
-
-__all__: list[str] = []

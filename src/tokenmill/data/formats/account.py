@@ -21,8 +21,6 @@ from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
 from tokenmill.run_folder.jobs.job import Job, Piece
 from tokenmill.run_folder.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 
-__all__ = ["Account"]
-
 WITHOUT_TEXT = ("media", "empty_file", "description")
 """Reasons for skipping a file that do not mean that any text is lost."""
 _MAX_SHOWN = 5

@@ -16,8 +16,6 @@ from tokenmill.data.formats.members import RecordMark
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.warc import pages_of
 
-__all__ = ["read_arc"]
-
 # The fields are the URL, the IP address, the date, optional further fields, and the length.
 _FIELDS = rb"([A-Za-z][A-Za-z0-9+.-]*:[^\n]*) ([0-9A-Fa-f.:]+) (\d{14}) (?:[^\n]* )?(\d+)\r?\n"
 _LINE = lazy_pattern(rb"\s*" + _FIELDS)

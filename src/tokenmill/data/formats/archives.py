@@ -23,8 +23,6 @@ from tokenmill.data.formats.members import (
 )
 from tokenmill.data.formats.reading import ReadContext
 
-__all__: list[str] = []
-
 _READ_BYTES = 1 << 16
 _SCAN_BYTES = 1 << 20
 _BLANK = b"\r\n\0"

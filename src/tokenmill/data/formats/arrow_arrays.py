@@ -20,8 +20,6 @@ import numpy as np
 from tokenmill.base.extras import optional
 from tokenmill.data.formats.declared_types import LISTS, DeclaredType, build_arrow_type, split_type
 
-__all__: list[str] = []
-
 Spell = Callable[[Any], str]
 """A function that formats a value as a string, for a column of mixed types."""
 _NULL = type(None)

@@ -9,8 +9,6 @@ from typing import Any
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 _BATCH_BYTES = 4 << 20
 _MAX_BATCH_BYTES = 2 * _BATCH_BYTES
 _MAX_ROWS = 1024

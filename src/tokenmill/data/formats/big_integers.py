@@ -20,8 +20,6 @@ import orjson
 
 from tokenmill.data.formats.text_cells import Address, replace_cells
 
-__all__: list[str] = []
-
 _INTEGERS = range(-(1 << 63), 1 << 64)
 _LONG_INTEGER = re.compile(rb"-9\d{18}|[-:,\[\s]\d{20}")
 """Matches an integer that may be beyond 64 bits, with the byte before it. It may be within a string."""

@@ -14,8 +14,6 @@ import zstandard
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 Parts = Iterator[bytes]
 _CHUNK = re.compile(rb"\s*[0-9A-Fa-f]+[ \t]*(;[^\n]*)?\r?\n")
 _CONTROL = bytes([*range(0x09), *range(0x0E, 0x1B), *range(0x1C, 0x20)])

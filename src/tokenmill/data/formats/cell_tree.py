@@ -15,8 +15,6 @@ from typing import Any
 
 from tokenmill.data.formats.text_cells import TextCell, is_system_message
 
-__all__: list[str] = []
-
 _Branches = dict[Any, "_Branches"]
 """The addresses of some cells within a row, as a tree of nested keys."""
 

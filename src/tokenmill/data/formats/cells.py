@@ -11,8 +11,6 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
-__all__: list[str] = []
-
 CellParser = Callable[[str], Any]
 """A function that converts the text of a cell to its value."""
 HEXADECIMAL = re.compile(r"(?:[0-9a-f]{2})+")

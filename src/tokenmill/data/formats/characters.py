@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.data.formats.account import Account
 
-__all__: list[str] = []
-
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 

@@ -13,17 +13,6 @@ from typing import Any
 
 import orjson
 
-__all__ = [
-    "FIXED",
-    "ColumnType",
-    "arrow_type",
-    "describe_type",
-    "infer_type",
-    "merge_types",
-    "name_columns",
-    "to_cell",
-]
-
 ColumnType = str | list[Any] | dict[str, Any]
 FIXED = ("id", "text", "url")
 _SCALARS = {type(None): "null", bool: "bool", float: "float64", str: "string"}

@@ -44,8 +44,6 @@ from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.run_folder.listing.file_columns import load_columns
 from tokenmill.run_folder.listing.file_types import find_type
 
-__all__ = ["object_of", "read_arrow", "read_parquet"]
-
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__")
 """The name under which pandas stores an index that has none."""
 _MIN_UNDECODED_BYTES = 1000

@@ -23,8 +23,6 @@ from tokenmill.data.formats.members import (
 )
 from tokenmill.data.formats.reading import ReadContext
 
-__all__: list[str] = []
-
 Blocks = Iterator[bytes | None]
 BLOCK_BYTES = 1 << 18
 _FEED_BYTES = 1 << 16

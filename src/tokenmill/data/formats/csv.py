@@ -20,8 +20,6 @@ from tokenmill.data.formats.lines import Line, read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.errors import InputError
 
-__all__ = ["read_csv"]
-
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _MAX_CONTEXTS = 64

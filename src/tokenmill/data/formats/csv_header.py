@@ -18,8 +18,6 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.file_columns import load_columns
 from tokenmill.tokens.chat.row_formats import NAMES
 
-__all__: list[str] = []
-
 _USUAL_NAMES = frozenset(name for names in NAMES.values() for name in names)
 _LONE_NAMES = ("text", "prompt", "question")
 """Names that count as the header of a single-column table when they are alone in a line."""

@@ -25,8 +25,6 @@ import orjson
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 DeclaredType = str | list[Any] | dict[str, Any]
 FEATURES_KEY = b"huggingface"
 """The key of a schema's metadata under which ``datasets`` stores its features."""

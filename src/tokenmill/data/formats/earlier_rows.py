@@ -13,8 +13,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.formats.kept_rows import add_columns, restore_values, spell_cells
 from tokenmill.data.formats.text_cells import SPEAKERS, Address, CellFinder, CellKind, join_cells
 
-__all__: list[str] = []
-
 
 class EarlierCellFinder(CellFinder):
     """The old ``CellFinder``, which also joins the names, ids, tool calls and images of messages.

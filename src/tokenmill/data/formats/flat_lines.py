@@ -18,8 +18,6 @@ from tokenmill.data.formats.record_batches import MIN_RECORDS, FlatRecords
 from tokenmill.data.packed_texts import Bytes, Offsets, PackedTexts, pack_texts
 from tokenmill.data.text.utf8 import is_plain_utf8
 
-__all__: list[str] = []
-
 _QUOTE = ord('"')
 _BACKSLASH = ord("\\")
 _COMMA = ord(",")

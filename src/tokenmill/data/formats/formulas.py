@@ -11,8 +11,6 @@ cell gets one more, so that reading returns every text as it was:
 
 import re
 
-__all__: list[str] = []
-
 _STARTS = ("=", "+", "-", "@", "\t", "\r")
 _NUMBER = re.compile(r"[-+]([$£€¥]?[\d.,]+([eE][-+]?\d+)? ?[%$£€¥]?|inf)?")
 """Matches cells that need no escape: a number, an amount, or a lone sign for a missing value."""

@@ -11,8 +11,6 @@ from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.text.encodings import decode_html
 
-__all__ = ["read_html"]
-
 
 def read_html(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     """Yield the page in a plain or compressed HTML file, if this shard reads the file's start."""

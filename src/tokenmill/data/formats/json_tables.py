@@ -20,8 +20,6 @@ from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.run_folder.listing.options import join_names
 from tokenmill.tokens.chat.row_formats import NAMES
 
-__all__: list[str] = []
-
 Rows = list[Any]
 _NUMBER = re.compile(r"-?\d+")
 _ROW_KEYS = frozenset(

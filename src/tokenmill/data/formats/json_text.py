@@ -15,8 +15,6 @@ from typing import Any
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.formats.containers import Blocks
 
-__all__: list[str] = []
-
 _CONSTANTS = {"NaN": None, "Infinity": "inf", "-Infinity": "-inf"}
 _decode = json.JSONDecoder(strict=False, parse_constant=_CONSTANTS.get).raw_decode
 _BETWEEN_VALUES = lazy_pattern("[\\s,\ufeff\x1e]*")

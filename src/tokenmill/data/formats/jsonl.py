@@ -42,8 +42,6 @@ from tokenmill.data.formats.text_cells import CellFinder, join_cells
 from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.file_columns import load_columns
 
-__all__ = ["Record", "read_jsonl", "records_of"]
-
 _MAX_COLUMNS = 50
 """Column names are collected for the error about a missing text column until there are this many."""
 _MAX_PEEKED_BYTES = 16_000_000

@@ -23,8 +23,6 @@ from tokenmill.data.row_layout import (
     list_text_cells,
 )
 
-__all__: list[str] = []
-
 _BLANK_VALUES = {"null": None, "empty": ""}
 """The value that is restored for a cell that the layout records as ``null`` or ``empty``."""
 _INTEGER = re.compile(r"-?\d{1,100}")

@@ -16,14 +16,13 @@ from typing import BinaryIO, NamedTuple
 
 from tokenmill import storage
 from tokenmill.data.document import FRAME_BYTES, is_documents_file, read_frame, read_frames
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, zstd_blocks
 from tokenmill.data.formats.packed_lines import PackedLines, concatenate_lines, find_lines, pack_line
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.formats.text_encoding import HEAD_BYTES, UTF8, TextForm, as_utf8, form_of, with_lf
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece
-
-__all__ = ["Line", "read_lines_of", "text_lines"]
 
 Line = bytes | memoryview
 

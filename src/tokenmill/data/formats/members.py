@@ -21,7 +21,6 @@ try:
 except ImportError:  # the base install reads gzip too
     import zlib
 
-__all__: list[str] = []
 
 DAMAGE = (zlib.error, zstandard.ZstdError)
 """Errors that damaged members raise."""

@@ -9,8 +9,6 @@ import orjson
 
 from tokenmill.data.formats.big_integers import store_big_integers
 
-__all__: list[str] = []
-
 
 def make_writable(metadata: dict[str, Any]) -> dict[str, Any]:
     """Return metadata with integers beyond 64 bits turned into strings.

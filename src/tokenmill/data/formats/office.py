@@ -27,8 +27,6 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.file_formats import FORMAT_BY_NAME
 from tokenmill.run_folder.listing.file_types import find_type
 
-__all__: list[str] = []
-
 CONVERTED_KEY = "converted_from"
 """Metadata key of the original format. It marks a text that needs no further extraction."""
 _CONVERTER_BY_FORMAT = {

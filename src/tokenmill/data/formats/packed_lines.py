@@ -9,8 +9,6 @@ import numpy as np
 
 from tokenmill.data.packed_texts import Offsets
 
-__all__: list[str] = []
-
 
 class PackedLines(Sequence[bytes]):
     """Lines that each end in a line feed, and that are copied out of their buffers only on access.

@@ -15,8 +15,6 @@ from tokenmill.data.extraction.worker import Worker
 from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 
-__all__ = ["PAGES_KEY", "pdf_text", "pdf_worker", "read_pdf"]
-
 PAGES_KEY = "pdf_pages"
 """Metadata key of the number of pages. It marks a text that needs no further extraction."""
 _SET_READER_OPTION = "--set jobs.JOB.config.reader."

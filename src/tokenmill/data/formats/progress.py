@@ -6,8 +6,6 @@ from typing import BinaryIO, TypeVar
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.reporting.units import counted, size
 
-__all__ = ["ReadProgress"]
-
 _Record = TypeVar("_Record")
 
 

@@ -18,8 +18,6 @@ from collections.abc import Iterator
 from tokenmill.base.extras import optional
 from tokenmill.data.formats.word_revisions import list_properties, list_runs, read_word_streams
 
-__all__: list[str] = []
-
 _Border = tuple[str, str]
 """The text before the start of a superscript, and the text from that start on."""
 _CONTEXT_CHARACTERS = 100

@@ -40,7 +40,6 @@ from tokenmill.run_folder.listing.file_formats import Format
 if TYPE_CHECKING:  # extractors need the extra `text`, and readers of JSON lines do not
     from tokenmill.data.extraction.worker import Worker
 
-__all__ = ["Account", "Format", "ReadContext", "ReaderConfig", "find_text"]
 
 _ABSENT = object()
 """Marks a missing key or argument, where None would be a real value."""

@@ -20,8 +20,6 @@ from tokenmill.data.formats.text_cells import is_conversation
 from tokenmill.data.packed_texts import PackedTexts, list_lengths
 from tokenmill.data.row_layout import LAYOUT_KEY
 
-__all__: list[str] = []
-
 MIN_RECORDS = 8
 """Minimum batch size for the fast path. Fewer records are built faster than they are checked."""
 _MIN_COLUMN_ROWS = 64

@@ -19,8 +19,6 @@ from tokenmill.data.formats.column_types import (
     spell_as_json,
 )
 
-__all__ = ["COLUMNS", "TableSink"]
-
 COLUMNS = ("id", "text", "url", "metadata")
 
 
@@ -44,6 +42,7 @@ class ArrowFile:
         self.is_muted = False
 
     def write(self, data: bytes) -> int:
+        """Pass the bytes on to the sink, unless the file is muted."""
         if not self.is_muted:
             self._sink.write(data)
         return len(data)

@@ -16,8 +16,6 @@ from tokenmill.data.text.encodings import decode_by_guess
 from tokenmill.run_folder.listing.file_formats import COMPRESSIONS
 from tokenmill.run_folder.listing.file_types import find_type
 
-__all__ = ["read_text"]
-
 _PART_BYTES = 1_000_000
 """Size of the parts into which an overlong text file is cut. It is about the size of a long book."""
 _BINARY_OPENINGS = (b"%PDF-", b"PK\x03\x04")

@@ -22,8 +22,6 @@ import orjson
 from tokenmill.data.formats.cells import format_cell
 from tokenmill.data.text.json_text import make_keys_unique
 
-__all__: list[str] = []
-
 Address = tuple[str | int, ...]
 """The keys and indices that lead to a cell. They may lead into a string that holds JSON."""
 _KEY_ITSELF = -1

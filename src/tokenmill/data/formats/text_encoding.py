@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from tokenmill.data.formats.containers import Blocks
 from tokenmill.storage import find_byte_order_mark
 
-__all__ = ["TextForm", "form_of"]
-
 HEAD_BYTES = 1 << 16
 _LINE_END = re.compile(rb"\r?\n|\r(?!\n|$)")
 """Matches a line end. A CR at the end of the bytes does not count, since an LF may follow it."""

@@ -20,23 +20,11 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.document import Document, EncodedDocument
 from tokenmill.data.formats.archives import ArchiveLayout, ArchiveStream, Headers, read_records
 from tokenmill.data.formats.bodies import decode_body, is_binary
-from tokenmill.data.formats.members import WARC_MARK, MemberReader, RecordMark, find_member
+from tokenmill.data.formats.members import WARC_MARK
 from tokenmill.data.formats.pdf import pdf_text
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.text.encodings import decode_html, recode_html
 from tokenmill.storage.paths import plain_url
-
-__all__ = [
-    "WARC_MARK",
-    "Account",
-    "MemberReader",
-    "RecordMark",
-    "Response",
-    "find_member",
-    "page_of",
-    "read_responses",
-    "read_warc",
-]
 
 HTML_TYPES = ("text/html", "application/xhtml+xml")
 TEXT_KIND = "conversion"

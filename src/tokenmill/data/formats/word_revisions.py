@@ -13,8 +13,6 @@ from typing import Any, NamedTuple
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 # The header of the stream WordDocument.
 _VERSION_OFFSET = 0x02
 _WORD_97 = 0xC0

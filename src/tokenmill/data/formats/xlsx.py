@@ -28,8 +28,6 @@ from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.errors import FOR_ONE_JOB, InputError
 
-__all__: list[str] = []
-
 SHEET_FIX = f"--sheet NAME{FOR_ONE_JOB}--set jobs.JOB.config.reader.sheet=NAME"
 _DAMAGE = (zipfile.BadZipFile, zlib.error, EOFError, LookupError, SyntaxError, TypeError, ValueError)
 """The errors that mean a damaged workbook. openpyxl has no error class of its own for that."""

@@ -8,5 +8,3 @@
 >>> EXAMPLE_QUERY
 '"exact words" AND (one OR other) -without'
 """
-
-__all__: list[str] = []

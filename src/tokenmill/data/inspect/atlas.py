@@ -25,14 +25,13 @@ from tokenmill.base.extras import optional
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.groups import domain_of
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting import page
 from tokenmill.run_folder.reporting.markup import Html, tag
-
-__all__ = ["AtlasConfig", "run", "sample"]
 
 Vectors = npt.NDArray[np.float32]
 _EXCERPT_CHARACTERS = 240

@@ -23,16 +23,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting import page, units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 
-__all__ = [
-    "Domain",
-    "Inspection",
-    "InspectionSettings",
-    "document_files",
-    "inspect_run",
-    "make_search_index",
-    "write_page",
-]
-
 _EXCERPT_CHARACTERS = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
 """Titles of the pipeline's own figures that are left out, since this page shows such samples itself."""

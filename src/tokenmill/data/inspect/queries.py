@@ -16,8 +16,6 @@ from typing import Any
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 WORD_FIELDS = ("text", "columns")
 GAP = "\ufdd0"
 """A Unicode noncharacter that is indexed as a word wherever a script without spaces has a break.

@@ -28,8 +28,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import guard_cache, refuse_unfinished
 
-__all__: list[str] = []
-
 INDEX_SHARE = 3
 """Estimated size of an index, as a multiple of the stored size of its documents."""
 _MAX_JOINED_BYTES = 1_000_000_000

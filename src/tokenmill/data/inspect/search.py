@@ -28,15 +28,14 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import ByteSink, Document, dump_metadata
 from tokenmill.data.groups import domain_of
 from tokenmill.data.inspect.queries import GAP, WORD_FIELDS, ParsedQuery, build_analyzer, mark_gaps
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.storage.temporary import temporary_folder
-
-__all__ = ["Hit", "SearchIndexConfig", "run", "search"]
 
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'
 FORMAT = 2

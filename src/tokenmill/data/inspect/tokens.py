@@ -17,8 +17,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 EXTENSION = ".tokens"
 STYLE = """
 .tokens span { border-radius: 3px; white-space: pre-wrap } .tokens span:nth-child(odd) {

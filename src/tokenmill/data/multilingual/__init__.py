@@ -8,5 +8,3 @@
 The filter thresholds for each language are in ``filters/fineweb2_languages`` and
 ``filters/language_thresholds``. ``recipes/corpus/language`` writes them into the configs of jobs.
 """
-
-__all__: list[str] = []

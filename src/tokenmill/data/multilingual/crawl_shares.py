@@ -6,8 +6,6 @@ languages, compared with English.
 
 from collections.abc import Iterable
 
-__all__: list[str] = []
-
 # Percent of the pages of CC-MAIN-2024-22, to two digits, by lid.176's labels. The source is
 # plots/languages-top-200.html of github.com/commoncrawl/cc-crawl-statistics at b482c80.
 _PERCENTS = {

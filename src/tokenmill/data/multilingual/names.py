@@ -19,8 +19,6 @@ from dataclasses import dataclass
 from tokenmill.data.filters.fineweb2_languages import language_names, two_letter_codes
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 ENGLISH = "eng_Latn"
 """The code of English, the one language that FineWeb2's table lacks."""
 _MAX_SUGGESTED = 4

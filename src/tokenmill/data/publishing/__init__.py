@@ -9,5 +9,3 @@ The documents are read twice: once to survey their columns, and once to write th
 read through ``reading``, and use ``flat_tables`` for the columns. ``layout`` chooses the paths of the Parquet
 files at the destination.
 """
-
-__all__: list[str] = []

@@ -27,8 +27,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markdown import escape_markdown, write_table
 from tokenmill.storage.hub import HubPath
 
-__all__ = ["CardFacts", "find_warnings", "write_card"]
-
 _MAX_LICENCES = 25
 _MAX_REASONS = 3
 """Maximum number of drop reasons that are shown for one block."""

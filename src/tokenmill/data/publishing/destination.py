@@ -17,8 +17,6 @@ from tokenmill.executors.planning.estimate import EstimateRequest, Findings
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.storage.hub_upload import HubUpload, SentFile
 
-__all__ = ["CARD", "Destination", "copy_checked"]
-
 CARD = "README.md"
 
 

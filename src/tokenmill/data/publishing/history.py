@@ -26,8 +26,6 @@ from tokenmill.run_folder.listing.locations import read_pin
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import read_run
 
-__all__ = ["History", "Origin", "PastJob", "public_name", "read_history"]
-
 
 @dataclass(kw_only=True)
 class PastJob:

@@ -39,8 +39,6 @@ from tokenmill.run_folder.republishing import check_moved_destination, list_form
 from tokenmill.storage.hub import HubPath
 from tokenmill.storage.hub_upload import MAX_UPLOAD_SHARDS, SentFile
 
-__all__ = ["DatasetPublishConfig", "SchemaConfig", "SurveyConfig", "run_publish", "run_schema", "run_survey"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SurveyConfig:

@@ -12,8 +12,6 @@ from collections.abc import Iterable, Mapping
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.storage import hub_upload
 
-__all__: list[str] = []
-
 _DATA_FILE = re.compile(r"data/([\w.]+)-(?:\d+/\1-)?[^/]*")
 """Matches the path of a data file, flat or in a subfolder. Group 1 is the name of the split."""
 

@@ -9,12 +9,10 @@ from collections.abc import Iterator
 
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.readers import ReaderConfig, account_of, read_batches, report_reading
+from tokenmill.data.readers import ReaderConfig, read_batches
 from tokenmill.data.row_layout import Pairs
-from tokenmill.data.task_reading import keep_rows
+from tokenmill.data.task_reading import account_of, keep_rows, report_reading
 from tokenmill.run_folder.jobs.job import Task
-
-__all__: list[str] = []
 
 _FLOAT_TYPES = ('"halffloat"', '"float"', '"double"')
 """The JSON forms of Arrow's floating-point types, as a row's layout declares them."""

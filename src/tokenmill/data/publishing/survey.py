@@ -16,8 +16,6 @@ from tokenmill.data.flat_tables.survey import ColumnSurvey, TableSurvey
 from tokenmill.data.formats.column_types import METADATA_LEVELS, ColumnType
 from tokenmill.errors import InputError
 
-__all__ = ["Survey"]
-
 _MAX_COLUMNS = 1000
 _MAX_VALUES = 2000
 """Maximum distinct values that are counted in a group. Metadata from other programs may hold anything."""

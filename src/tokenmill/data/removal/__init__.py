@@ -18,5 +18,3 @@ This package implements ``tokenmill remove``, and ``api.removal`` calls it.
 Work that reads the contents of files is done in the steps of a pass, so it can run as sharded jobs. See
 ``operations.passes``.
 """
-
-__all__: list[str] = []

@@ -15,8 +15,6 @@ from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.removals import is_merge
 
-__all__: list[str] = []
-
 RELEASED_PORTS = {
     "dedup_tables": "suffixes",  # these files contain the documents' text
     "inspection": "map",  # the map shows the start of each document

@@ -34,8 +34,6 @@ from tokenmill.run_folder.jobs.sources import files_of_port
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.removals import refuse_unfinished
 
-__all__: list[str] = []
-
 _ALL_HASHES = (0, 1 << 64)
 """The range of all 64-bit hashes, for reading a whole band."""
 

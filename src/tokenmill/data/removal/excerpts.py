@@ -19,8 +19,6 @@ from tokenmill.data.removal.hits import DocumentHit, dump_grams, hash_grams, loa
 from tokenmill.data.removal_rules.rules import Rules, list_strings
 from tokenmill.storage.names import JOB_YAML
 
-__all__: list[str] = []
-
 REPLACEMENT = "[removed]"
 _MIN_GRAMS = 6
 """A string with fewer n-grams than this is too short to be recognized as a quotation."""

@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.tokens.shards import TokenShard
 
-__all__: list[str] = []
-
 _DOCUMENTS_PER_READ = 1024  # on an object store, each read is a request
 ExportPlace = tuple[str, int] | Literal["removed", "unknown"]
 """The origin of an exported document: the URL of its token shard and its index in that shard.

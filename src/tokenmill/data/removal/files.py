@@ -33,8 +33,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import FOLDER
 from tokenmill.storage.names import MANIFEST_JSON, PICKLES, RUN_JSON
 
-__all__: list[str] = []
-
 Kind = Literal["rows", "examples", "tokens", "ledger", "log", "cache", "text", "input", "other"]
 """The kind of a file, which decides what a removal does with it.
 

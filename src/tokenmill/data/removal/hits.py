@@ -35,8 +35,6 @@ from tokenmill.data.removal.earlier import hash_signed
 from tokenmill.data.removal_rules.rules import Rules, digest_document, fold_text, is_markup, list_member_ids
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 Grams = NDArray[np.uint64]
 """The sorted, distinct hashes of a text's word n-grams."""
 GRAM_WORDS = 5

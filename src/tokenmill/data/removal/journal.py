@@ -36,8 +36,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.removals import FOLDER, RELEASED_MARK, STALE, UNFINISHED, delete_record
 from tokenmill.run_folder.source_files import select_generated_ids
 
-__all__: list[str] = []
-
 _JOURNAL = f"{FOLDER}/journal.json"
 _STAGED = f"{FOLDER}/staged"
 _INDEX = re.compile(r"inspect/[^/]+-[0-9a-f]{12}/\d+/[^/]+\.(zip|partial)$")

@@ -21,8 +21,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class FileChange:

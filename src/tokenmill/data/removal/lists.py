@@ -15,8 +15,6 @@ from tokenmill.data.rows import REPAIR_FIX, find_whole_piece, has_rows, is_plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.listing.file_types import find_type
 
-__all__: list[str] = []
-
 _HEADINGS = ("text", "pattern", "id", "url", "domain", "name", "email", "e-mail", "address", "phone")
 """Words that are taken as a header at the top of a single column, also in the plural.
 

@@ -18,8 +18,6 @@ from tokenmill.data.removal_rules.record import Removal
 from tokenmill.data.removal_rules.rules import Rules, anchor_text, escape_undecoded, fingerprint_text
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _LITERAL_PATTERN = re.compile(r"(?:[^\\.^$*+?{}\[\]|()]|\\[^A-Za-z0-9])+")
 """Matches a regular expression that is just a literal text, with no unescaped special characters."""
 _CONTROL = re.compile(r"[\x00-\x08\x0e-\x1b]")

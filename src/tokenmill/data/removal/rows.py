@@ -22,8 +22,6 @@ from tokenmill.data.removal_rules.frames import FrameLayout, cut_documents, read
 from tokenmill.data.removal_rules.rules import list_strings
 from tokenmill.data.row_layout import LAYOUT_KEY, find_layout
 
-__all__: list[str] = []
-
 _TABLE_EXTENSIONS = (".parquet", ".arrow")
 
 

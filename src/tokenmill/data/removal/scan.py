@@ -51,8 +51,6 @@ from tokenmill.run_folder.lineage import list_ancestors
 from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 LoadTokenizer = Callable[[str, str], Tokenizer]
 """Loads a tokenizer, given the URL of a job folder and the tokenizer's digest (empty if unknown)."""
 ReadExamples = Callable[[str, Callable[[str], Tokenizer]], Iterator[tuple[Document, int]]]

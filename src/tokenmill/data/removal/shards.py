@@ -38,8 +38,6 @@ from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.tokens.shuffling import permutation
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 Numbers = NDArray[np.int64]
 _COPIED_TOKENS = 1 << 22
 """Approximate number of tokens that are copied at a time."""

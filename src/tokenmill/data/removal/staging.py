@@ -34,8 +34,6 @@ from tokenmill.run_folder.files.paths import JobPath, has_manifest, locate_job_f
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 
 @dataclass(kw_only=True)
 class Staged:

@@ -13,5 +13,3 @@ jobs.
 >>> Rules(domains=["a.test"]).match(Document(id="1", text="", url="https://www.a.test/cv"))
 [('domain', 'a.test')]
 """
-
-__all__: list[str] = []

@@ -34,8 +34,6 @@ from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.removals import JOB_SUBFOLDER
 
-__all__: list[str] = []
-
 _PADDING = struct.Struct("<II")
 """The header of a skippable zstd frame: its magic number and the size of its content."""
 _PADDING_MAGIC = 0x184D2A51

@@ -14,8 +14,6 @@ from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.removals import ENTRY_LISTS
 
-__all__: list[str] = []
-
 
 def read_run_rules(task: Task) -> Rules | None:
     """Return the combined rules of all removals from a task's run, or None if there are none.

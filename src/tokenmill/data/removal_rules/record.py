@@ -13,8 +13,6 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.run_folder.removals import FOLDER, RECORD_NAME, load_record, store_record
 
-__all__: list[str] = []
-
 VERSION = 1
 
 

@@ -29,8 +29,6 @@ from tokenmill.data.list_entries import list_domains, list_pages, split_url
 from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, InputError
 
-__all__: list[str] = []
-
 _BASE = 0x9E3779B97F4A7C15
 """The base of the rolling hash. It is odd, so that it has an inverse modulo 2 ** 64."""
 _INVERSE = pow(_BASE, -1, 1 << 64)

@@ -13,5 +13,3 @@
 >>> original_id(copy_id("page", "2"))
 'page'
 """
-
-__all__: list[str] = []

@@ -32,11 +32,12 @@ from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.selection.budget import BucketPlanConfig, copies_by_group
 from tokenmill.data.selection.copies import Repeat, number_at, value_at
 from tokenmill.data.selection.histogram import ScoreHistogram, key_of, score_of
 from tokenmill.data.selection.upsample import number_of
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.tokenize import TokenizeConfig, encode_documents, load_tokenizer
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
@@ -44,16 +45,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
-
-__all__ = [
-    "BUCKET_KEY",
-    "BucketSelectConfig",
-    "ScoreConfig",
-    "ScoreHistogramsConfig",
-    "run_histograms",
-    "run_plan",
-    "run_select",
-]
 
 VERSION = 2
 BUCKET_KEY = "quality_bucket"

@@ -17,8 +17,6 @@ from tokenmill.config.values import added, check_range, unknown
 from tokenmill.data.selection.upsample import MAX_COPIES, CopiesStep, check_steps
 from tokenmill.errors import ConfigError
 
-__all__ = ["BucketPlanConfig", "copies_by_bucket", "copies_by_group"]
-
 _MAX_BUCKETS = 1000
 _BISECTIONS = 100
 _SLACK = 1e-6

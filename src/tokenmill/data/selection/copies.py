@@ -14,8 +14,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.sample import draw
 
-__all__ = ["Repeat", "number_at", "value_at"]
-
 _SPREAD_BYTES = 64_000_000
 """A copy is emitted within this many bytes of input after its document.
 

@@ -14,8 +14,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["MAX_BINS", "ScoreHistogram", "key_of", "score_of"]
-
 MAX_BINS = 16_384
 _SIGN_BIT = 1 << 63
 _ALL_BITS = (1 << 64) - 1

@@ -21,16 +21,15 @@ from hashlib import blake2b
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.document import Document, batched
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.selection.topic_jobs import topics_of
 from tokenmill.data.selection.topics import Topics
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__ = ["Audience", "PromptFormat", "PromptsConfig", "cut", "run_prompts"]
 
 _BATCH = 256
 _MAX_SHOWN = 6

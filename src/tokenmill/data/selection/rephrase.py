@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
-__all__ = ["CleanRewrite", "Rewrite", "RewritePromptsConfig", "run_prompts"]
-
 _PREAMBLE = re.compile(
     r"(?i)\A(?:\s*(?:(?:sure|certainly|of course)[,.!] *)?"
     r"(?:here(?: is| are|['’]s) |(?:the|this)\b[^\n.]{0,80} (?:text|passage)\b)"

@@ -17,15 +17,14 @@ from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.document import Document, batched
 from tokenmill.data.filters.base import Block
 from tokenmill.data.inspect.atlas import sample
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.selection.topics import Topics, TopicsShape, find_topics
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__ = ["TopicFilterConfig", "TopicsConfig", "run_filter", "run_topics"]
 
 _BATCH = 256
 

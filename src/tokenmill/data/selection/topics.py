@@ -25,8 +25,6 @@ import orjson
 from tokenmill.data.document import Document
 from tokenmill.errors import FormatError, InputError
 
-__all__ = ["TopicsShape"]
-
 Vectors = npt.NDArray[np.int64]
 
 VERSION = 1

@@ -15,8 +15,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.selection.copies import Repeat, number_at, value_at
 from tokenmill.errors import ConfigError
 
-__all__ = ["MAX_COPIES", "CopiesStep", "Upsample", "UpsampleConfig", "check_steps", "number_of"]
-
 MAX_COPIES = 1000
 
 

@@ -11,5 +11,3 @@ middle column then annotate or convert each file:
 >>> find_file_licence("// SPDX-License-Identifier: MIT OR Apache-2.0\n", "GPL-3.0")
 'MIT OR Apache-2.0'
 """
-
-__all__: list[str] = []

@@ -12,8 +12,6 @@ from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.data.source_files.origin import detect_language, is_generated, is_vendored
 from tokenmill.storage import find_byte_order_mark
 
-__all__: list[str] = []
-
 _BINARY_PROBE_BYTES = 8000
 """Git treats a file as binary if it has a zero byte within this many leading bytes."""
 _LFS_POINTER = "version https://git-lfs.github.com/spec/"

@@ -9,8 +9,6 @@ from collections.abc import Iterator
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__: list[str] = []
-
 _LAST_START = 5000
 """A header comment must start within this many characters."""
 _LAST_END = 60_000

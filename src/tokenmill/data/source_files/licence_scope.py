@@ -32,8 +32,6 @@ from tokenmill.data.source_files.licence_terms import (
 )
 from tokenmill.data.source_files.licences import RESTRICTED, UNKNOWN, FolderTerms, add_unnamed, join_licences
 
-__all__: list[str] = []
-
 _PERMISSIVE = frozenset(name.lower() for name in PERMISSIVE if name not in WEAK_COPYLEFT)
 _README = lazy_pattern(r"(?i)(?:^|/)readme(?:\.\w+)?$")
 _OTHER_LICENCE_FILE = lazy_pattern(

@@ -16,8 +16,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.licence_names import PERMISSIVE
 from tokenmill.data.source_files.licences import COPYLEFT_NAME, classify, name_family
 
-__all__: list[str] = []
-
 MAX_UNEXPLAINED_WORDS = 8
 """A licence file may have this many unexplained words, enough for a heading or a project's motto."""
 _MAX_CREDIT_WORDS = 25

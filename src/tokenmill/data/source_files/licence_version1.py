@@ -21,8 +21,6 @@ from tokenmill.data.source_files.licences import (
     read_manifest,
 )
 
-__all__: list[str] = []
-
 
 def read_terms(files: Mapping[str, str], above: FolderTerms) -> FolderTerms:
     """Return a folder's terms, joining all licences that its files name.

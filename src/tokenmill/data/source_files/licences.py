@@ -22,8 +22,6 @@ from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import find_id
 
-__all__: list[str] = []
-
 UNKNOWN = "LicenseRef-unknown"
 """The id for terms that are not understood."""
 RESTRICTED = "LicenseRef-restricted"

@@ -14,8 +14,6 @@ import orjson
 
 from tokenmill.data.filters.code_languages import LANGUAGES
 
-__all__: list[str] = []
-
 _NAMES = {name.lower(): name for name in LANGUAGES} | {
     "bash": "Shell",
     "matlab": "MATLAB",

@@ -16,8 +16,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 from tokenmill.data.filters.code_languages import language_of
 
-__all__: list[str] = []
-
 _VENDORED_FOLDER = lazy_pattern(
     r"""(?ix)(?:^|/)(?:
         _*vendor(?:s|ed|ized)?_* | _*(?:third|3rd)[-_]?party(?:[-_]?libs?)? | _*c?extern(?:als?)? | _?bundled

@@ -31,8 +31,6 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.repositories import ARCHIVE, ROWS, commit_of, is_checkout
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 
 def is_folder(url: str) -> bool:
     """Return whether a URL is a local folder, such as a checkout or a source tree."""

@@ -18,8 +18,6 @@ from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import InputError
 from tokenmill.run_folder.listing.file_formats import FORMAT_BY_EXTENSION
 
-__all__: list[str] = []
-
 _TEXT_KEYS = ("text", "content", "code")
 _PATH_KEYS = ("path", "max_stars_repo_path", "file_path", "filename")
 _REPOSITORY_KEYS = ("repository", "repo_name", "max_stars_repo_name", "repo")

@@ -13,8 +13,6 @@ import zipfile
 import zlib
 from typing import Any
 
-__all__: list[str] = []
-
 _HEAD_BYTES = 1024
 _CHUNK_BYTES = 1 << 20
 _OFFSET_DELTA = 6

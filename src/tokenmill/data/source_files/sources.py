@@ -25,8 +25,6 @@ from tokenmill.data.formats.members import MAX_ZSTD_WINDOW_BYTES
 from tokenmill.data.source_files.sizes import check_member_size, read_blob_size
 from tokenmill.run_folder.listing.repositories import is_checkout, list_git_errors
 
-__all__: list[str] = []
-
 MAX_FILES = 1_000_000
 MAX_UNPACKED_BYTES = 20_000_000_000
 """Limits for one repository. They stop an archive or git tree that is crafted to expand endlessly."""

@@ -8,8 +8,6 @@ import tempfile
 from collections.abc import Iterator
 from typing import IO, Generic, TypeVar
 
-__all__: list[str] = []
-
 _MAX_MEMORY_BYTES = 64_000_000
 _Key = TypeVar("_Key", str, tuple[int, str, str, int])
 

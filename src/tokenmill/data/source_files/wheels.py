@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from tokenmill.data.source_files.licences import states_licence
 from tokenmill.data.source_files.origin import is_vendored
 
-__all__: list[str] = []
-
 _METADATA = re.compile(r"([^/-]+)-[^/]*\.dist-info/METADATA")
 _CREDITS = re.compile(r"(?i)notice|authors|contributors")
 

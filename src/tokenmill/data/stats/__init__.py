@@ -13,5 +13,3 @@ across all shards.
 >>> measure(Document(id="a", text="Two words."))["words"]
 3.0
 """
-
-__all__: list[str] = []

@@ -24,11 +24,12 @@ from tokenmill.data.document import Document
 from tokenmill.data.groups import Kind, domain_of, group_of, suffix_of
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import is_chosen
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.stats.largest import Largest, largest_groups
 from tokenmill.data.stats.measures import MEASURES, measure, measure_cheaply
 from tokenmill.data.stats.shard_tallies import ShardValues
 from tokenmill.data.stats.tally import MeasureTally, Tallies
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.tokenize import load_tokenizer
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
@@ -37,9 +38,7 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.tokens.files import preload_tokenizer_input
-from tokenmill.tokens.tokenizer import END_TOKEN
-
-__all__ = ["StatisticsConfig", "SummaryConfig", "run", "run_merge"]
+from tokenmill.tokens.special import END_TOKEN
 
 _GROUP_ROWS = 8192
 """Number of rows in a Parquet row group."""

@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from tokenmill.data.stats.shard_tallies import GroupListing, TallyFile, read_listings
 from tokenmill.data.stats.tally import Tallies
 
-__all__ = ["Largest", "largest_groups"]
-
 _MIN_CANDIDATES = 50_000
 """Minimum number of groups of a kind that stay in memory when the smaller half is dropped."""
 

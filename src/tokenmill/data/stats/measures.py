@@ -18,8 +18,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.words import ALPHABETIC, SYMBOL, sentences_per_line, words_of
 
-__all__: list[str] = []
-
 # Bit flags of the character classes. A mark is a punctuation character or a symbol.
 _BLANK = 1
 _DIGIT = 2

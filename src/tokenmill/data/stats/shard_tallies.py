@@ -30,8 +30,6 @@ from tokenmill.data.stats.measures import MEASURES
 from tokenmill.data.stats.tally import MeasureTally, Tallies
 from tokenmill.errors import FormatError, VersionError
 
-__all__ = ["GroupListing", "ShardValues", "TallyFile"]
-
 _FORMAT = 2
 _MAX_ROWS = 8
 """A group with up to this many documents is stored as raw values, which are smaller than its tallies."""

@@ -11,8 +11,6 @@ from typing import Any
 from tokenmill.data.stats.measures import MEASURES
 from tokenmill.errors import FormatError
 
-__all__ = ["MeasureTally", "Tallies"]
-
 FORMAT = 1
 """Version of the dictionary that ``Tallies.plain`` returns, which is the format of the summary."""
 

@@ -10,5 +10,3 @@ The results go into each document's metadata, where the ``consent`` filter reads
 >>> read_signals(b'<meta name="robots" content="noai">', "utf-8")
 {'opt_outs': ['robots_meta'], 'robots_directives': ['noai']}
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from urllib.parse import urljoin
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.terms_of_use.tags import Tag
 
-__all__ = ["FAMILIES", "OTHER", "absolute_url", "family_of", "identify_licence", "read_licence"]
-
 OTHER = "other"
 """The name for a licence whose URL is not recognised. It is often a site's own terms."""
 _CC_KINDS = ("BY", "BY-SA", "BY-ND", "BY-NC", "BY-NC-SA", "BY-NC-ND")

@@ -9,8 +9,6 @@ import numpy.typing as npt
 
 from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 
-__all__: list[str] = []
-
 _Bytes = npt.NDArray[np.uint8]
 _STRIDE = 256
 """Size of a block that is ruled out at once, by a branch-free loop that compiles to vector instructions."""

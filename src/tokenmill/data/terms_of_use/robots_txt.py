@@ -15,8 +15,6 @@ from urllib.parse import urlsplit
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
-__all__ = ["AI_CRAWLERS", "MAX_BYTES", "PATH", "Group", "find_disallowed", "parse_robots", "split_url"]
-
 FIRST_CRAWLERS = (
     *("ai2bot", "ai2bot-dolma", "anthropic-ai", "applebot-extended", "bytespider", "ccbot", "claudebot"),
     *("cohere-ai", "cohere-training-data-crawler", "diffbot", "facebookbot", "google-extended", "gptbot"),

@@ -18,8 +18,6 @@ from tokenmill.data.terms_of_use.licences import absolute_url, read_licence
 from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION, Version
 from tokenmill.data.terms_of_use.tags import Tag, find_tags
 
-__all__ = ["DIRECTIVES", "Signal", "read_signals"]
-
 Signal = Literal["robots_header", "robots_meta", "tdm_header", "tdm_meta", "robots_txt"]
 _AGAINST_AI = ("noai", "noml")
 _AGAINST_USE = ("noindex", "noarchive", "nocache")

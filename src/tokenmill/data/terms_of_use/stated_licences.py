@@ -8,8 +8,6 @@ import math
 from tokenmill.data.document import Document
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 KEYS = ("licence", "license", "licences", "licenses", "detected_licenses", "max_stars_repo_licenses")
 """The metadata keys that may hold licences. The last two are those of The Stack v2 and v1."""
 

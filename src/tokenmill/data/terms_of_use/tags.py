@@ -14,8 +14,6 @@ import numpy as np
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.fast.attributes import parse_attributes
 
-__all__ = ["Tag", "find_tags"]
-
 Tag = tuple[str, dict[str, str]]
 """A tag's name and its attributes. All names are in lower case."""
 _MAX_TAG_BYTES = 4096

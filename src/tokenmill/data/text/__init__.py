@@ -9,5 +9,3 @@ html_detection   recognizes a text that is a web page
 utf8             checks that bytes are valid UTF-8, without decoding them
 mapped           maps files into memory
 """
-
-__all__: list[str] = []

@@ -7,8 +7,6 @@ import functools
 from collections.abc import Callable
 from typing import TypeVar
 
-__all__: list[str] = []
-
 MAX_CACHED_CHARACTERS = 256
 """Longer strings are not cached. They rarely repeat, and an entry limit would not bound their memory."""
 _Result = TypeVar("_Result")

@@ -19,8 +19,6 @@ import re
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 _BOMS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
 _ESCAPES = (b"\x1b$", b"\x1b(")
 """Escape sequences of ISO-2022, whose text is valid ASCII."""

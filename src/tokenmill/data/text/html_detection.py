@@ -7,8 +7,6 @@ import re
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__: list[str] = []
-
 _OPENING = lazy_pattern(
     # One lazy match spans all leading comments. A repeated group would take exponential time if no tag
     # follows.

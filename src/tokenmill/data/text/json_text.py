@@ -9,8 +9,6 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 
-__all__: list[str] = []
-
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _SCALAR_OR_BRACE = re.compile(rf"(?P<token>{_STRING}|-?\d[\d.eE+-]*)(?P<colon>\s*:)?|[{{}}]")
 """Matches a brace, or a string or number. The group ``colon`` is set if that token is a key."""

@@ -17,8 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-__all__: list[str] = []
-
 _MAX_CANDIDATES = 20
 """Maximum number of old lines that a shortened line is compared with, to keep the time linear."""
 

@@ -14,8 +14,6 @@ import numpy.typing as npt
 from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
 
-__all__ = ["BinaryFormat", "map_file", "map_format", "unpack_header"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class BinaryFormat:

@@ -22,17 +22,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.packed_texts import Offsets, PackedTexts, pack_texts
 
-__all__ = [
-    "NO_BREAK_SPACES",
-    "Bytes",
-    "Plain",
-    "bytes_of",
-    "join_lines",
-    "lines_of",
-    "plain_of",
-    "source_pieces",
-]
-
 Bytes = npt.NDArray[np.uint8]  # not imported from ``words``, which imports this module
 NO_BREAK_SPACES = "\u00a0\u202f"
 _WINDOW_BYTES = 257

@@ -20,8 +20,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.text.structure import CODE, FORMULAS, TABLES, Span, find_spans
 
-__all__ = ["CONTENT_KINDS", "KINDS_KEY", "Prose", "ProseLine", "prose_of"]
-
 KINDS_KEY = "content_kinds"
 """The metadata key that lists a document's kinds of content."""
 PROSE_ONLY = "prose"

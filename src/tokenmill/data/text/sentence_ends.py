@@ -2,8 +2,6 @@
 
 import re
 
-__all__: list[str] = []
-
 _TERMINALS = (  # Unicode property Sentence_Terminal
     "!.?"
     "\u0589\u061d-\u061f\u06d4\u0700-\u0702\u07f9\u0837\u0839\u083d-\u083e\u0964-\u0965\u104a-\u104b"

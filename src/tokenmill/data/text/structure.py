@@ -18,8 +18,6 @@ from typing import NamedTuple
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__ = ["CODE", "FORMULAS", "TABLES", "Span", "find_code", "find_spans"]
-
 CODE = "code"
 TABLES = "tables"
 FORMULAS = "formulas"

@@ -8,8 +8,6 @@ import numpy.typing as npt
 
 from tokenmill.base.jit import compiled_lean
 
-__all__: list[str] = []
-
 _ESCAPE = 0x1B
 
 

@@ -8,5 +8,3 @@
 
 ``agreement`` compares a scorer with held-out ratings.
 """
-
-__all__: list[str] = []

@@ -8,8 +8,6 @@ import numpy.typing as npt
 
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["rank_correlation", "report_agreement"]
-
 Doubles = npt.NDArray[np.float64]
 _NUM_RESAMPLES = 200
 

@@ -17,8 +17,6 @@ from tokenmill.data.classifiers.encoder_loading import (
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["ARCHIVE_NAME", "EncoderImportConfig", "run_import", "write_archive"]
-
 ARCHIVE_NAME = "encoder.tar"
 
 

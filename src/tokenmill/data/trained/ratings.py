@@ -15,15 +15,14 @@ from tokenmill.config.values import check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.selection.prompts import cut
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__ = ["RatingSampleConfig", "parse_rating", "run_sample"]
 
 _TEMPLATE = """Here is a rubric for rating texts.
 

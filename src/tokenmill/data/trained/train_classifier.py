@@ -22,13 +22,12 @@ from tokenmill.data.classifiers import fasttext_training as training
 from tokenmill.data.classifiers.fasttext_model import FastTextModel
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-
-__all__ = ["TrainClassifierConfig", "run"]
 
 FILE_NAME = "model.bin"
 _ENOUGH_BYTES = 10_000_000_000

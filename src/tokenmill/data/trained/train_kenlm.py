@@ -17,12 +17,11 @@ from typing import Literal
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.filters.perplexity import normalise_line
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-
-__all__ = ["TrainKenlmConfig", "run"]
 
 FILE_NAME = "model.bin"
 _RESERVED = {"<s>", "</s>", "<unk>"}

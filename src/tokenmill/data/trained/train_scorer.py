@@ -38,7 +38,8 @@ from tokenmill.data.filters.model_languages import (
     model_card,
 )
 from tokenmill.data.filters.sample import draw
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import plain_of
 from tokenmill.data.trained import encoder_files, train_classifier
 from tokenmill.data.trained.agreement import report_agreement
@@ -50,8 +51,6 @@ from tokenmill.executors.planning.shrinking import SMOKE_SEQ_LEN
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
-
-__all__ = ["ScorerConfig", "TrainScorerConfig", "fasttext_workload", "fit_ridge", "run", "run_score"]
 
 Doubles = npt.NDArray[np.float64]
 _CARD = "README.md"

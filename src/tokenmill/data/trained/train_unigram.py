@@ -4,13 +4,12 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from tokenmill.data.block_inputs import pieces_of
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.words import split_words
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-
-__all__ = ["TrainUnigramConfig", "run"]
 
 FILE_NAME = "unigrams.csv"
 

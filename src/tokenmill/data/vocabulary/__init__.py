@@ -4,5 +4,3 @@
 
 ``text_sample`` selects the text, ``bpe_words`` counts its words, and ``bpe`` learns the merges.
 """
-
-__all__: list[str] = []

@@ -22,8 +22,6 @@ from tokenmill.data.vocabulary.bpe_words import Longs, WordCounter
 from tokenmill.data.words.hashes import Bytes
 from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions, from_merges, train
 
-__all__: list[str] = []
-
 _SYMBOL, _NEXT, _PREVIOUS, _WORD, _PAIR, _LATER, _EARLIER = range(7)
 """Columns of ``Corpus.places``, which has a row for each byte position. -1 means none.
 

@@ -16,8 +16,6 @@ from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.words.hashes import PRIME, SEED, Bytes, mix_hash
 from tokenmill.tokens.tokenizer import MAX_TRAINED_WORD, tokenizers_package
 
-__all__: list[str] = []
-
 Codes = npt.NDArray[np.uint32]
 Longs = npt.NDArray[np.int64]
 

@@ -11,11 +11,10 @@ from dataclasses import replace
 
 from tokenmill.data.document import Document
 from tokenmill.data.heldout import is_chosen
-from tokenmill.data.readers import Account, ReaderConfig, account_of, read_documents
+from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.listing.file_formats import is_splittable
-
-__all__: list[str] = []
 
 _MAX_SAMPLE_PARTS = 256
 _MAX_COMPRESSION = 16

@@ -17,8 +17,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _SHOWN = 20
 _BATCH = 128
 

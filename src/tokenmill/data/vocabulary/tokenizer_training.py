@@ -17,10 +17,8 @@ from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.workload import Workload
-from tokenmill.tokens.special import GENERATION_NAME, TOKENIZER_NAME
-from tokenmill.tokens.tokenizer import END_TOKEN, Tokenizer, TrainOptions
-
-__all__: list[str] = []
+from tokenmill.tokens.special import END_TOKEN, GENERATION_NAME, TOKENIZER_NAME
+from tokenmill.tokens.tokenizer import Tokenizer, TrainOptions
 
 _MIN_VOCAB_SIZE = 512
 _TYPICAL_COMPRESSION = 3

@@ -14,5 +14,3 @@ two show how a page's wikitext is converted to plain text.
 >>> render_page("A '''[[loch|lake]]''' of {{convert|3|km2}}.<ref>Survey</ref>", WikiSite()).text
 'A lake of 3 square kilometres.'
 """
-
-__all__: list[str] = []

@@ -9,8 +9,6 @@ from typing import Any
 
 from tokenmill.data.wiki import marks
 
-__all__: list[str] = []
-
 
 class Arguments:
     """A template's arguments by name or number. Each is rendered to marked text when it is first read.

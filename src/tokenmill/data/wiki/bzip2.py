@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import BinaryIO
 
-__all__: list[str] = []
-
 MAX_BLOCK_BYTES = 1_200_000
 """Upper limit on a block's stored size. It holds at most 900,000 symbols, and compression adds little."""
 _BLOCK_MARK = 0x314159265359

@@ -19,8 +19,6 @@ from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.formats.text_encoding import HEAD_BYTES, form_of
 from tokenmill.data.wiki.bzip2 import MAX_BLOCK_BYTES, is_bzip2, read_blocks
 
-__all__: list[str] = []
-
 _MAX_HEAD_BYTES = 1 << 20
 _TAIL_BYTES = 1 << 12
 _BITS_PER_POSITION = 2

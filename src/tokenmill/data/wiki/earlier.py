@@ -10,8 +10,6 @@ from tokenmill.data.wiki.arguments import Arguments
 from tokenmill.data.wiki.french import expand_french
 from tokenmill.data.wiki.templates import TEMPLATES, expand_family, write_foreign
 
-__all__: list[str] = []
-
 _WITHOUT_WORDS = re.compile(
     # references and footnotes
     r"(?:sfn|efn|refn|notetag|notelist|reflist|refbegin|refend|note label|ref label|#tag:ref).*|r|rp|ref|note"

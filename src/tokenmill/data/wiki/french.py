@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from tokenmill.data.wiki import marks
 from tokenmill.data.wiki.arguments import Arguments, Expand
 
-__all__: list[str] = []
-
 _ORDINAL = re.compile(r"([0-9]{1,4}|(?=[ivx])x{0,3}(?:ix|iv|v?i{0,3}))(er|re|e)( siècle)?")
 _CENTURY = re.compile(r"[IVX]+|[0-9]+")
 _EXPONENT = re.compile(r"[-−]?[0-9]")

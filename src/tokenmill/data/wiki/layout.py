@@ -18,8 +18,6 @@ from tokenmill.data.wiki.preprocess import write_listing
 from tokenmill.data.wiki.sections import ArticleLine, LineKind, drop_appendices
 from tokenmill.data.wiki.sentences import is_continuation, is_unfinished, split_sentences
 
-__all__: list[str] = []
-
 _SIGNS = re.compile(f"{marks.NOTHING}*((?:{marks.ITEM}.)+)")
 """Matches the list signs (``*``, ``#``, ``;`` and ``:``) at the start of a list item."""
 _SIGN = re.compile(f"{marks.ITEM}(.)")

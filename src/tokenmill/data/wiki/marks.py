@@ -8,8 +8,6 @@ import re
 
 from tokenmill.data.extraction.fast.inline import CODE_MARK, SUBSCRIPT_MARK, SUPERSCRIPT_MARK
 
-__all__: list[str] = []
-
 NOTHING = "\x0e"
 """Marks the place of removed markup, so that the apostrophes and spaces around it keep their meaning."""
 BREAK = "\x0f"

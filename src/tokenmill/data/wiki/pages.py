@@ -16,8 +16,6 @@ from xml.parsers import expat
 from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.wiki.chunks import XmlChunk
 
-__all__: list[str] = []
-
 _OPEN = b"<page>"
 _CLOSE = b"</page>"
 _TAG = re.compile(rb"</?page>")

@@ -11,8 +11,6 @@ import re
 from tokenmill.data.extraction.fast.inline import fence_for
 from tokenmill.data.wiki import marks
 
-__all__: list[str] = []
-
 # Extension tags by treatment: dropped silently, dropped and recorded as lost, or kept verbatim.
 _UNWANTED = "ref references gallery imagemap includeonly templatestyles templatedata indicator inputbox"
 _UNWANTED += " categorytree section mapframe maplink"

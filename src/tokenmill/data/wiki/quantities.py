@@ -9,8 +9,6 @@ import re
 from tokenmill.data.wiki import marks
 from tokenmill.data.wiki.arguments import Arguments
 
-__all__: list[str] = []
-
 _UNIT_NAMES = (
     "km=kilometre m=metre cm=centimetre mm=millimetre mi=mile yd=yard ft=foot in=inch nmi=nautical_mile "
     "km2=square_kilometre m2=square_metre sqmi=square_mile sqft=square_foot ha=hectare acre=acre "

@@ -15,15 +15,14 @@ import orjson
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
 from tokenmill.data.extraction.worker import Worker
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.wiki.chunks import open_dump
 from tokenmill.data.wiki.pages import WikiPage, read_pages
 from tokenmill.data.wiki.site import WikiSite, read_site
 from tokenmill.data.wiki.snapshots import open_snapshot
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Job
-
-__all__: list[str] = []
 
 REVISION_KEY = "wiki_revision_id"
 """Metadata key of the revision id. It also marks a text that needs no further extraction."""

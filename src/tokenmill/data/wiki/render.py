@@ -23,8 +23,6 @@ from tokenmill.data.wiki.site import WikiSite
 from tokenmill.data.wiki.tables import TableCell, write_table
 from tokenmill.data.wiki.templates import expand_template
 
-__all__: list[str] = []
-
 Node = Any
 """A node of mwparserfromhell. That library is optional, so its types cannot be imported here."""
 _BLOCK_TAGS = "p div center blockquote dl dt dd hr tr td th caption table poem ul ol li h1 h2 h3 h4 h5 h6"

@@ -11,14 +11,13 @@ from typing import Any
 import numpy as np
 
 from tokenmill.base.extras import optional
+from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.layout import write_text
 from tokenmill.data.extraction.fast.names import tag_number
-from tokenmill.data.extraction.fast.scan import NEWEST_VERSION, scan
+from tokenmill.data.extraction.fast.scan import scan
 from tokenmill.data.wiki.layout import Article
 from tokenmill.data.wiki.sections import ArticleLine, drop_appendices
-
-__all__: list[str] = []
 
 _UNWANTED_TAGS = frozenset(("head", "style", "script", "link", "meta", "figure", "rt", "rp"))
 _UNWANTED_CLASS = re.compile(

@@ -6,8 +6,6 @@
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-__all__: list[str] = []
-
 LineKind = Literal["heading", "paragraph", "item", "block"]
 _APPENDICES = {
     "en": "see also|references|notes|footnotes|citations|sources|external links|external link|"

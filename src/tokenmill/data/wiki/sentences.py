@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from tokenmill.base.extras import optional
 from tokenmill.data.wiki import marks
 
-__all__: list[str] = []
-
 _MIN_LAST_WORD = 4
 """Minimum characters of a word before a full stop that ends a sentence.
 

@@ -14,8 +14,6 @@ from xml.etree import ElementTree
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 
-__all__: list[str] = []
-
 # MediaWiki's numbers of the namespaces.
 _MEDIA = -2
 _FILE = 6

@@ -18,14 +18,13 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.containers import BLOCK_BYTES, Blocks, decompress_blocks, read_whole
 from tokenmill.data.formats.jsonl import parse_lines, records_of
 from tokenmill.data.formats.lines import StoredText, read_line_batches
-from tokenmill.data.formats.reading import Account, ReadContext
+from tokenmill.data.formats.reading import ReadContext
 from tokenmill.data.wiki.pages import WikiPage
 from tokenmill.data.wiki.site import WikiSite
-
-__all__: list[str] = []
 
 _TAR_HEAD = re.compile(rb".{257}ustar[\0 ][0 ]", re.DOTALL)
 _JSON_HEAD = re.compile(rb"[\s\0\xef\xbb\xbf\xfe\xff]*[\[{]")

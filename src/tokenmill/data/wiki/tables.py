@@ -9,8 +9,6 @@ from typing import NamedTuple
 
 from tokenmill.data.extraction.tables import is_data, table_text
 
-__all__: list[str] = []
-
 _MAX_COLUMNS = 128
 """Wider tables are written with one cell per line, since padding their rows could take quadratic space."""
 _MAX_CELL = 2000

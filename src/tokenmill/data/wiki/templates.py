@@ -16,8 +16,6 @@ from tokenmill.data.wiki.arguments import Arguments, Expand
 from tokenmill.data.wiki.french import FRENCH_ONLY, expand_french
 from tokenmill.data.wiki.preprocess import unescape, write_tex
 
-__all__: list[str] = []
-
 _WITHOUT_WORDS = re.compile(
     r"(?:sfn|efn|refn|notetag|note label|ref label|#tag:ref|defaultsort:|displaytitle:).*|r|rp|ref|note"
     r"|inflation[-/]fn|-|clear|anchors?|flag ?(?:icon|deco)|increase|decrease|steady|ntsh|hs"

@@ -19,18 +19,6 @@ from tokenmill.data.text.sentence_ends import SENTENCE_ENDS
 from tokenmill.data.words.hashes import BLANKS, Hashes, codes_of, hash_codes
 from tokenmill.data.words.rules import EXCEPTIONS, SPACY, rules
 
-__all__ = [
-    "ALPHABETIC",
-    "PUNCTUATION",
-    "SENTENCE_END",
-    "SYMBOL",
-    "SYMBOLS",
-    "Characters",
-    "character_tables",
-    "flags_of",
-    "with_numbers",
-]
-
 NUM_CODE_POINTS = 0x3000
 """The tables cover the code points below this: alphabets and symbols, but not Chinese or emoji."""
 

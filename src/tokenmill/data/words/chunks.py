@@ -10,8 +10,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled
 from tokenmill.data.words.hashes import Hashes
 
-__all__ = ["Offsets", "chunk_layout", "letters_of", "ngram_hashes"]
-
 Offsets = npt.NDArray[np.int64]
 
 

@@ -13,8 +13,6 @@ from tokenmill.data.words.characters import ALPHABETIC, PUNCTUATION, SENTENCE_EN
 from tokenmill.data.words.hashes import Bytes, Hashes, Ints, blank_width, chunk_end
 from tokenmill.data.words.table import span_of
 
-__all__ = ["count_chunks", "count_distinct", "count_sentences", "count_words", "sentences_per_line"]
-
 
 @compiled_lean
 def count_chunks(data: Bytes, kinds: Bytes) -> int:

@@ -16,24 +16,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_lean
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 
-__all__ = [
-    "BLANKS",
-    "HASH_BASE",
-    "ONE",
-    "PRIME",
-    "SEED",
-    "Bytes",
-    "Hashes",
-    "Integer",
-    "Ints",
-    "blank_width",
-    "chunk_end",
-    "codes_of",
-    "hash_codes",
-    "joinable_hash",
-    "mix_hash",
-]
-
 Hashes = npt.NDArray[np.uint64]
 Ints = npt.NDArray[np.int32]
 Bytes = npt.NDArray[np.uint8]

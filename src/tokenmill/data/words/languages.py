@@ -19,21 +19,6 @@ from tokenmill.data.text.caching import cache_short
 from tokenmill.data.words.rules import pieces
 from tokenmill.errors import ConfigError
 
-__all__ = [
-    "DEFAULT",
-    "ENGLISH",
-    "JIEBA",
-    "LONGER_CODES",
-    "SEGMENTATION",
-    "SPACY_PREFIX",
-    "UNICODE",
-    "Segmenter",
-    "check_code",
-    "segmentation_of",
-    "segmenter",
-    "unicode_words",
-]
-
 ENGLISH = "english"
 UNICODE = "unicode"
 SPACY_PREFIX = "spacy:"

@@ -8,8 +8,6 @@ import numpy as np
 from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.words.hashes import ONE, Bytes, Hashes, blank_width
 
-__all__ = ["blank_at", "break_width", "is_new", "new_set", "num_characters", "strip_span"]
-
 
 @compiled_lean
 def blank_at(data: Bytes, place: int, kinds: Bytes) -> int:

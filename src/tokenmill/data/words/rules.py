@@ -15,8 +15,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-__all__ = ["MAX_CHUNK_BYTES", "split_chunk"]
-
 MAX_CHUNK_BYTES = 1024
 """A chunk with more UTF-8 bytes than this is first cut into pieces of this size."""
 

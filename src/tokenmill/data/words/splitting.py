@@ -35,8 +35,6 @@ from tokenmill.data.words.characters import (
 )
 from tokenmill.data.words.hashes import Bytes, Hashes, Integer, Ints, find_slot
 
-__all__: list[str] = []
-
 _DOT = 0x2E
 _ELLIPSIS = 0x2026
 MAX_FORM_LENGTH = 16

@@ -46,22 +46,6 @@ from tokenmill.data.words.hashes import (
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.splitting import cut, join
 
-__all__ = [
-    "ENGLISH",
-    "FULL",
-    "UNICODE",
-    "WHOLE",
-    "ChunkTable",
-    "Scratch",
-    "counts_of",
-    "expand",
-    "insert",
-    "new_scratch",
-    "new_table",
-    "normals_of",
-    "scan",
-]
-
 ENGLISH = 0
 """Splitting mode: chunks are split by the English rules."""
 WHOLE = 1

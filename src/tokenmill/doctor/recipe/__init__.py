@@ -7,5 +7,3 @@ doctor starts one gang for each job of the recipe, and collects the verdicts tha
 
 ``config``, ``job`` and ``results`` do not import torch.
 """
-
-__all__: list[str] = []

@@ -13,8 +13,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class AlignmentJob:

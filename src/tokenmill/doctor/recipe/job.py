@@ -8,8 +8,6 @@ from tokenmill.doctor.recipe.config import JobCheckConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__: list[str] = []
-
 
 @role("check")
 @ports(lambda config: Ports(packages=("torch",)))

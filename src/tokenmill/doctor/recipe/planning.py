@@ -24,8 +24,6 @@ from tokenmill.training.planning.sizing import planned
 from tokenmill.training.planning.spec import resolve_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _Options = TrainerConfig | ModelOptions | EngineConfig
 
 

@@ -17,8 +17,6 @@ from tokenmill.models.parameters import draw_box
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _NUM_WINDOWS = 1 << 20
 _DOCUMENTS_PER_WINDOW = 3
 

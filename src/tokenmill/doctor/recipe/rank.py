@@ -27,12 +27,12 @@ from tokenmill.doctor.recipe.config import AlignmentJob, JobCheckConfig
 from tokenmill.doctor.recipe.random_inputs import RandomStream, UntrainedCheckpoint, random_examples
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.engine import Engine, task_engine
 from tokenmill.kernels.checking.fast_paths import job_scope
 from tokenmill.kernels.checking.verdicts import forcing_checks
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
-from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
+from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device, threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
@@ -46,8 +46,6 @@ from tokenmill.training.planning.auto_options import resolve_auto
 from tokenmill.training.planning.job_start import gather_gpu_limits
 from tokenmill.training.torch_setup import allow_varying_sizes
 from tokenmill.training.trainer_config import TrainerConfig
-
-__all__: list[str] = []
 
 
 def check_job(config: JobCheckConfig, task: Task) -> None:

@@ -14,8 +14,6 @@ from tokenmill.executors.planning.estimate import EstimateTable
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _STATES = {"passed": "ok", "unchecked": "unchecked", "faulty": "broken", "unexplained": "broken"}
 """The state that the table shows for each outcome of a first-step check."""
 

@@ -6,5 +6,3 @@ follows ``voting``. ``compare``, ``signal``, ``leaderboard`` and ``publish`` wor
 ``mixtures`` compares the data mixtures of many small training runs, on benchmarks that ``right_answers``
 encodes.
 """
-
-__all__: list[str] = []

@@ -34,8 +34,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["CompareConfig", "run"]
-
 Row = dict[str, Any]
 """The comparison of all data sets on one metric of one benchmark, at one token count."""
 

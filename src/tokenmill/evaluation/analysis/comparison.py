@@ -22,8 +22,6 @@ from tokenmill.evaluation.analysis.scorecard import Models, Result, ScorecardRow
 from tokenmill.evaluation.metrics import Estimate, Record
 from tokenmill.evaluation.uncertainty import interval, share_difference_interval
 
-__all__: list[str] = []
-
 _Weights = dict[tuple[str, str], float]
 """The weight of each (task, metric) pair in the score of a scorecard row."""
 

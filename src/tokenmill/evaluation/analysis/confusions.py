@@ -16,8 +16,6 @@ from tokenmill.operations.tables import Table, measure_table
 from tokenmill.run_folder.reporting.markup import Html, join, note, table
 from tokenmill.run_folder.reporting.page import card, collapsed
 
-__all__: list[str] = []
-
 _NO_LABEL = "(no label)"
 _MAX_MATRIX_LABELS = 12
 _MAX_CONFUSIONS = 10

@@ -23,8 +23,6 @@ from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["HistoryConfig", "metric_name", "run"]
-
 Raw = Mapping[str, Any]
 Tasks = dict[str, dict[str, Any]]
 

@@ -18,8 +18,6 @@ from tokenmill.evaluation import metrics
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.metrics import Record
 
-__all__: list[str] = []
-
 FIRST_COLUMNS = ("task", "item")
 _SOURCE_PREFIX = "source_"
 """Prefix for a user's column whose name collides with one of the table's own columns."""

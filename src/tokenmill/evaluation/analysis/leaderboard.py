@@ -34,18 +34,6 @@ from tokenmill.run_folder.reporting.page import card, figure_grid, full_page
 from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.storage.names import OBJECTS
 
-__all__ = [
-    "LeaderboardConfig",
-    "LeaderboardEntry",
-    "Scores",
-    "board_of",
-    "model_of",
-    "page",
-    "plain",
-    "run",
-    "table_of",
-]
-
 Scores = Mapping[str, Estimate]
 """The scores of one model, by benchmark."""
 

@@ -21,8 +21,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.design import DEFAULT_UNIT
 
-__all__ = ["MixtureComparisonConfig", "run"]
-
 _FITTED = "fitted"
 
 

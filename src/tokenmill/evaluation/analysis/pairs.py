@@ -26,8 +26,6 @@ from tokenmill.evaluation.uncertainty import interval, share_difference_interval
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["Pairs", "PairsConfig", "changed_items", "compare_pairs", "pair", "run", "table_of"]
-
 Pairs = Sequence[tuple[Record, Record]]
 
 # The displayed table has only these of the many multiple-choice metrics. The JSON file has all.

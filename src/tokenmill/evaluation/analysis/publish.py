@@ -27,8 +27,6 @@ from tokenmill.run_folder.jobs.tracking import TrackerKind
 from tokenmill.training.tracking.target import check_destination, check_package, find_target
 from tokenmill.training.tracking.tracked_job import send_steps
 
-__all__ = ["PublishConfig", "run"]
-
 _FORMAT = "tokenmill.results"
 
 

@@ -28,8 +28,6 @@ from tokenmill.evaluation.uncertainty import interval
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
-__all__ = ["RatingsConfig", "run"]
-
 CENTRE = 1000.0
 """Mean of all ratings."""
 _SCALE = 400 / math.log(10)

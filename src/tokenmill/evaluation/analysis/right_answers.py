@@ -24,8 +24,6 @@ from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.mixing.answers import RightAnswers, write_answers
 
-__all__ = ["RightAnswersConfig", "run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class RightAnswersConfig:

@@ -22,8 +22,6 @@ from tokenmill.operations.tables import Table, measure_table
 from tokenmill.run_folder.reporting.markup import Html, join, note, table
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 MAX_MODELS_SIDE_BY_SIDE = 2
 """Up to this many models are always shown as columns, however narrow the terminal is."""
 _PAGE_WIDTH = 150

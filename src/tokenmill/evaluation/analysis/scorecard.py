@@ -21,22 +21,6 @@ from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.page import card, table
 from tokenmill.run_folder.reporting.units import counted, with_error
 
-__all__ = [
-    "TITLE",
-    "Fixes",
-    "ScorecardRow",
-    "benchmarks_of",
-    "centered_means",
-    "joined",
-    "percent",
-    "plain",
-    "primary_score",
-    "rows_of",
-    "section",
-    "table_of",
-    "warnings_of",
-]
-
 Result = Mapping[str, Any]
 Models = Mapping[str, Result]
 """The content of each model's ``results.json``, by model name."""

@@ -28,20 +28,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = [
-    "Results",
-    "Row",
-    "SignalConfig",
-    "Trainings",
-    "assess_benchmarks",
-    "best_of",
-    "draw",
-    "run",
-    "table_of",
-    "training_of",
-    "trainings_of",
-]
-
 Seeds = Mapping[str, Mapping[int, float]]
 """The scores of one data set, by seed and step."""
 Curves = Mapping[str, Seeds]

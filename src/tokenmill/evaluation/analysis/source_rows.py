@@ -26,8 +26,6 @@ from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.tokens.chat.row_formats import NAMES
 
-__all__: list[str] = []
-
 _READING_KEYS = ("suite", "formats", "asks", "max_items", "conversations")
 """The config keys that turn rows into items. Other keys may name code, which should not be imported."""
 _QUESTION_AND_ANSWER = (*NAMES["prompt"], *NAMES["completion"])

@@ -5,8 +5,6 @@ from collections.abc import Mapping, Sequence
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__: list[str] = []
-
 TITLE = "Scores by training step"
 
 

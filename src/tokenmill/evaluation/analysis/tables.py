@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["TablesConfig", "run"]
-
 _MODEL = {"model": "string", "step": "int64", "task": "string", "id": "string"}
 _PROMPT = {"prompt_version": "string", "prompt": "string"}
 _COLUMNS = {

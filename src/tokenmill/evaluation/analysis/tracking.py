@@ -7,8 +7,6 @@ from tokenmill.evaluation.analysis.scorecard import primary_score
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.tracking.tracked_job import track_job
 
-__all__ = ["record_of_results", "scores_of", "track_results"]
-
 
 def record_of_results(results: Mapping[str, Any]) -> dict[str, Any]:
     """Return the primary scores of a ``results.json``, with the ``step`` of its model."""

@@ -30,8 +30,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.parsing import final_answer
 
-__all__ = ["VotingConfig", "run"]
-
 INSTRUCTIONS = """Below are a question and two answers to it. Which answer helps the asker more? What is right
 and complete counts; length, style and the order of the answers do not. Give your reasons in a few sentences.
 Then end with one line: "Verdict: 1", "Verdict: 2", or "Verdict: tie" if neither is better."""

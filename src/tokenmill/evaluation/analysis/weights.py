@@ -21,19 +21,19 @@ from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS, NUM_SMOKE_NEW_TOKENS, lower_limit
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, task_engine, threads
-from tokenmill.inference.generation.batching import Batcher, TextRequest
+from tokenmill.inference.engine import Engine, task_engine
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
 from tokenmill.models.stored import find_model
+from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.shards import open_shards
-
-__all__ = ["WeightsConfig", "WeightsVariant", "run"]
 
 _WARM_UP_TOKENS = 4
 """Tokens generated before timing starts."""

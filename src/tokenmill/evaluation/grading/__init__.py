@@ -12,5 +12,3 @@ confinement         the sandbox's Landlock rights and seccomp filter
 sandbox_warnings    tries a job's sandboxes when it is planned, and counts the programs that they run
 diagnosis           warns of answers that were cut off or could not be parsed
 """
-
-__all__: list[str] = []

@@ -38,17 +38,6 @@ from tokenmill.tokens.chat.calls import Tools
 from tokenmill.tokens.chat.messages import ToolCall
 from tokenmill.tokens.chat.parsing import Reply, final_answer
 
-__all__ = [
-    "ONLY_REASONING",
-    "PYTHON",
-    "TIMEOUT",
-    "GradedAnswer",
-    "check_judge",
-    "judge",
-    "pass_at_k",
-    "sample_metrics",
-]
-
 PYTHON = "python"
 """Name of the judge that runs a generated program against its tests."""
 TIMEOUT = "checker_timeout"

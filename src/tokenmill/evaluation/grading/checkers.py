@@ -19,8 +19,6 @@ from tokenmill.evaluation.grading.tool_calls import parse_local
 from tokenmill.tokens.chat.parsing import final_answer
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 Kind = Literal["labels", "numbers", "json", "tool_calls"]
 _JUDGE_NAMES = {"labels": "exact", "numbers": "number", "json": "json"}
 _PLAIN_NUMBER = re.compile(r"-?\$?([1-9][0-9]{0,2}(,[0-9]{3})+|[1-9][0-9]*|0)(\.[0-9]+)?")

@@ -15,8 +15,6 @@ import os
 import sys
 from pathlib import Path
 
-__all__: list[str] = []
-
 Instruction = tuple[int, int, int, int | str]
 """A classic BPF instruction: (operation, jump if true, jump if false, operand)."""
 OWN_PID = "pid"

@@ -22,8 +22,6 @@ from tokenmill.inference.endpoint.fields import describe_adaptations
 from tokenmill.inference.endpoint.texts import REFUSED
 from tokenmill.tokens.chat.parsing import final_answer
 
-__all__ = ["MIN_WARNING_SHARE", "answer_fields", "counts_of", "diagnose", "warnings_of"]
-
 MIN_WARNING_SHARE = 0.1
 _STRICT = "exact_match_strict"
 _BY_VALUE = "pass_at_1"

@@ -23,8 +23,6 @@ from tokenmill.base.child_python import python_command
 from tokenmill.base.installer import install_hint
 from tokenmill.errors import MissingExtraError, TokenmillError
 
-__all__ = ["MAX_CPU_SECONDS", "check_installed", "compare_values"]
-
 MAX_CPU_SECONDS = 5.0
 """Maximum CPU time for comparing one answer."""
 _DECIMAL = re.compile(r"[-+]?(?:(?:[1-9][0-9]{0,2}(?:,[0-9]{3})+|[0-9]+)(?:\.[0-9]*)?|\.[0-9]+)")

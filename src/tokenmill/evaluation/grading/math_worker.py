@@ -21,8 +21,6 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-__all__ = ["main"]
-
 _MEMORY_BYTES = 2 << 30
 _SPACE = re.compile(r"(\\\\)|\\[,;:! ]")
 """LaTeX spacing commands, which keep math-verify from seeing a unit. The group keeps matrix row breaks."""

@@ -18,8 +18,6 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 
-__all__: list[str] = []
-
 VALUES = "_values"
 """Name of the list of program results that the assertions in ``check_assertions`` refer to."""
 _MODULES = (

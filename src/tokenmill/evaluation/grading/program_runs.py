@@ -27,8 +27,6 @@ from tokenmill.evaluation.grading.program_tests import Assertions, Pairs, Script
 from tokenmill.evaluation.grading.programs import parse_code
 from tokenmill.evaluation.grading.sandbox import ProgramResult, Sandbox
 
-__all__: list[str] = []
-
 _TOLERANCE = 1e-6
 """Relative and absolute tolerance for an expected number with a decimal point, as usual in contests."""
 _KNOWN_NAMES = frozenset({*vars(builtins), "math"})

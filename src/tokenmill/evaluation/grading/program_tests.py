@@ -29,8 +29,6 @@ from typing import Any
 
 from tokenmill.evaluation.grading.programs import parse_code
 
-__all__: list[str] = []
-
 LAYOUTS = "Python code, a list of assertions, a list of {input, output}, or {inputs, outputs, fn_name}"
 _PACKED = re.compile(r"eJ[A-Za-z0-9+/]{14,}={0,2}")
 """Matches base64-encoded zlib data, the form in which LiveCodeBench stores its private tests."""

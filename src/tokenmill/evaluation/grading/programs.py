@@ -20,8 +20,6 @@ import textwrap
 import warnings
 from collections.abc import Sequence
 
-__all__ = ["chat_program"]
-
 _BLOCK = re.compile(
     r"(?:^(?P<indent>[ \t]*)|(?<=[^`\s])[ \t]*(?=`{3,}py))"
     r"(?P<fence>`{3,}|~{3,})[ \t]*(?P<language>[\w+#-]*)[^\n`]*\n"

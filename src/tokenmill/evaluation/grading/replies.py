@@ -17,18 +17,6 @@ from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.tokens.chat.formats import REASONING_MARKS
 from tokenmill.tokens.chat.parsing import Reply, final_answer
 
-__all__ = [
-    "MAX_REASONING_TOKENS",
-    "MIN_CHAT_TOKENS",
-    "ModelResponse",
-    "ReplyLimits",
-    "answer_of",
-    "cut_reply",
-    "has_reasoning",
-    "opened_reasoning",
-    "reply_limits",
-]
-
 MAX_REASONING_TOKENS = 32_768
 """Default token limit of a reply with reasoning. lm-evaluation-harness uses the same for AIME."""
 MIN_CHAT_TOKENS = 1024

@@ -20,9 +20,6 @@ from typing import Any
 from tokenmill.config.custom import find_user_line, import_custom, source_of
 from tokenmill.errors import ConfigError, InputError, TokenmillError
 
-__all__: list[str] = []
-
-
 _ALWAYS_GIVEN = ("prompts", "completions", "completion_ids")
 _LOOP_LOCK = threading.Lock()
 _CONTEXT = ("trainer_state", "log_metric", "log_extra")

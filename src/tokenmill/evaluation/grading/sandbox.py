@@ -49,8 +49,6 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading import confinement
 
-__all__ = ["Isolation", "Outcome", "ProgramResult", "Sandbox", "SandboxConfig"]
-
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "landlock", "landlock-only", "seccomp", "limits"]
 IsolationChoice = Literal["best", "confined", Isolation]

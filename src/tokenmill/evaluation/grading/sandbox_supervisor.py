@@ -25,8 +25,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-__all__: list[str] = []
-
 # CLONE_NEW* of sched.h
 _MOUNTS = 0x20000
 _IPC = 0x8000000

@@ -8,8 +8,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, record_isolations
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 
 def check_sandboxes(config: object, key: str) -> Iterator[str]:
     """Try each allowed sandbox in a job's config on this machine, and yield the warnings.

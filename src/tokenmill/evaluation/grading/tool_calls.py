@@ -25,8 +25,6 @@ from tokenmill.tokens.chat.openai_form import check_calls_are_read
 from tokenmill.tokens.chat.parsing import Reply, ReplyParser, final_answer, reply_format
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _THOUSANDS_COMMA = re.compile(r"(?<=\d),(?=\d{3}(?!\d))")
 _WORD_PUNCTUATION = re.compile(r"(?<=[^\W\d])\.(?!\d)|(?<=[^\W\d]{2})-(?=[^\W\d]{2})|[,_]")
 """Matches a period after a letter, a hyphen between words, a comma or an underscore."""

@@ -18,5 +18,3 @@ The modules:
     execution  sends generated programs to the sandbox
     model      tokenmill as an lm-eval model, which ``python -m tokenmill.evaluation.harness`` registers
 """
-
-__all__: list[str] = []

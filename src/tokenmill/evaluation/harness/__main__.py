@@ -14,8 +14,6 @@ from tokenmill.evaluation.grading.sandbox import IsolationChoice, SandboxConfig
 from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.execution import confine, sandboxed_code_eval
 
-__all__ = ["main"]
-
 
 def main() -> None:
     """Run lm-eval's command line.

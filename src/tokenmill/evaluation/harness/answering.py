@@ -16,7 +16,7 @@ from tokenmill import storage
 from tokenmill.errors import FormatError
 from tokenmill.evaluation.backend import ModelBackend, open_backend
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
-from tokenmill.evaluation.evaluator import evaluate_resumably, make_header, make_task_manager, update_counters
+from tokenmill.evaluation.evaluator import evaluate_resumably, update_counters
 from tokenmill.evaluation.generation import local_generator
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.diagnosis import answer_fields
@@ -33,10 +33,13 @@ from tokenmill.evaluation.harness.folder import (
 )
 from tokenmill.evaluation.headers import dump_journal_key
 from tokenmill.evaluation.metrics import Record
+from tokenmill.evaluation.questions import make_task_manager
 from tokenmill.evaluation.scoring import encode_choices, windows
+from tokenmill.evaluation.shard_header import make_header
 from tokenmill.evaluation.tasks.items import Problem
 from tokenmill.inference.api.prompts import unprompted_text
-from tokenmill.inference.engine import Engine, EngineConfig, Score, task_engine
+from tokenmill.inference.configs import EngineConfig
+from tokenmill.inference.engine import Engine, Score, task_engine
 from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import Ids, ScoreRequest
@@ -46,8 +49,6 @@ from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import prompt_ids, templated_ids, text_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
-
-__all__ = ["HarnessAnswerer", "answer_shard"]
 
 PREFIX_COST_TOKENS = 64
 """Number of tokens that sharing a prefix must save, to be worth the prefix's extra forward passes."""

@@ -21,17 +21,6 @@ from tokenmill.config.values import nearest
 from tokenmill.errors import ConfigError, InputError, MissingExtraError, VersionError
 from tokenmill.evaluation.tasks.cache import cache_folder
 
-__all__ = [
-    "PREFIX",
-    "check_names",
-    "harness_cache",
-    "harness_version",
-    "lm_eval",
-    "package_folder",
-    "task_manager",
-    "task_names",
-]
-
 PREFIX = "lm-eval:"
 """Prefix that selects lm-eval's task where tokenmill has a benchmark of the same name."""
 MIN_VERSION = (0, 4, 13)

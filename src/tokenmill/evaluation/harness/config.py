@@ -8,8 +8,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.inference.generation.sampling import SamplingConfig
 
-__all__ = ["HarnessConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class HarnessConfig:

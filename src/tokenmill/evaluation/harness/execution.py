@@ -21,8 +21,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.answers import pass_at_k
 from tokenmill.evaluation.grading.sandbox import Sandbox, SandboxConfig, refusal_error
 
-__all__ = ["confine", "sandboxed_code_eval"]
-
 _CRUXEVAL = "lm_eval.tasks.cruxeval.utils"
 
 

@@ -21,24 +21,6 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = [
-    "GENERATE",
-    "LOGLIKELIHOOD",
-    "MANIFEST",
-    "PUNKT",
-    "REQUESTS",
-    "ROLLING",
-    "ROWS",
-    "VERSION",
-    "HarnessItem",
-    "HarnessRequest",
-    "conversation_text",
-    "lines_of",
-    "read_manifest",
-    "readable",
-    "split_conversations",
-]
-
 VERSION = 1
 MANIFEST = "tasks.json"
 REQUESTS = "requests.jsonl"

@@ -26,8 +26,6 @@ from tokenmill.evaluation.metrics import Estimate, Record
 from tokenmill.evaluation.results import summarise
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 
-__all__ = ["GradedTask", "grade", "result_name", "results_of"]
-
 ALL_LENGTHS = "all_lengths,none"
 """Key of the mean over all context lengths, for tasks whose metrics are named after those lengths."""
 NUM_DRAWS = 200

@@ -37,8 +37,6 @@ from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role
 
-__all__ = ["HarnessAnswersConfig", "HarnessScoresConfig", "harness_jobs", "run_answers", "run_scores"]
-
 SHARD_TOKENS = 1_000_000
 """The amount of work per shard, in tokens."""
 MAX_SHARDS = 256

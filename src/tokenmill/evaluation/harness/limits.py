@@ -10,8 +10,6 @@ from tokenmill.evaluation.harness.folder import GENERATE, HarnessItem, HarnessRe
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS, NUM_SMOKE_NEW_TOKENS, lower_limit
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class RequestLimits:

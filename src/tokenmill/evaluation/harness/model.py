@@ -13,10 +13,8 @@ from tokenmill.evaluation.harness.catalog import lm_eval
 from tokenmill.evaluation.harness.folder import HarnessItem, conversation_text
 from tokenmill.evaluation.harness.prepare import request_of
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import threads
 from tokenmill.inference.loading import load_model
-
-__all__ = ["TokenmillLM"]
+from tokenmill.parallel.devices import threads
 
 _LM: Any = lm_eval("api.model").LM
 _CHUNK = 2048

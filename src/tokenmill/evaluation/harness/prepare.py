@@ -43,8 +43,6 @@ from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN
 
-__all__ = ["request_of", "write_requests"]
-
 _log = logging.getLogger("tokenmill.harness")
 _SAMPLING = ("temperature", "top_k", "top_p")
 _DOWNLOADS_METRIC = re.compile(r"^\s*(import|from) evaluate\b", re.MULTILINE)

@@ -19,8 +19,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.evaluation.harness.catalog import lm_eval, lm_eval_internal, package_folder
 from tokenmill.evaluation.harness.folder import HarnessItem
 
-__all__ = ["files_of", "restore_group", "restore_task", "store_group", "store_task"]
-
 # JSON keys that mark an encoded function, functools.partial, and mapping with non-string keys.
 _FUNCTION = "!function"
 _PARTIAL = "!partial"

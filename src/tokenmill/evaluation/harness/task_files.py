@@ -16,8 +16,6 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.harness.catalog import read_task_config
 
-__all__: list[str] = []
-
 YAML_SUFFIXES = (".yaml", ".yml")
 _HARNESS_KEYS = frozenset({"task", "group", "include"})
 

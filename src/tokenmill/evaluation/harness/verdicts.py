@@ -22,8 +22,6 @@ from tokenmill.evaluation.harness.folder import (
 )
 from tokenmill.evaluation.harness.stored import restore_task
 
-__all__ = ["Verdicts", "bare_model", "score_answers"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Verdicts:

@@ -15,5 +15,3 @@ changed prompt needs a new version.
 >>> question.query.splitlines(), question.choices
 (['Question: Open a jar', 'Answer:'], (' Twist the lid', ' Pull the lid'))
 """
-
-__all__: list[str] = []

@@ -22,8 +22,6 @@ from tokenmill.evaluation.tasks.questions import (
     table,
 )
 
-__all__ = ["BENCHMARKS"]
-
 
 def _boolq(row: Row) -> Question:
     question = f"{row['passage']}\nQuestion: {row['question']}?"

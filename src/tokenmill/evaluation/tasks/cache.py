@@ -27,8 +27,6 @@ from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.evaluation.tasks.questions import Publication
 from tokenmill.run_folder.listing.locations import list_input
 
-__all__ = ["cache_folder", "fetch", "source_of"]
-
 _COPY = re.compile(r".*\.[0-9a-f]{12}(?=\.jsonl$)")
 """Matches the path of a cached copy, up to the end of its digest."""
 _COMMIT = re.compile("@[0-9a-f]{40}")

@@ -25,8 +25,6 @@ from tokenmill.evaluation.tasks.questions import Benchmark, GenerativeQuestion, 
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.row_formats import NAMES
 
-__all__: list[str] = []
-
 _COLUMN_NAMES = {
     "prompt": NAMES["prompt"],
     "input": NAMES["input"],

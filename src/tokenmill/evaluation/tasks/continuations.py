@@ -11,8 +11,6 @@ from dataclasses import dataclass
 
 from tokenmill.evaluation.tasks.items import Item
 
-__all__: list[str] = []
-
 TASK = "continuation"
 NUM_CHOICES = 4
 PASSAGE_TOKENS = 32

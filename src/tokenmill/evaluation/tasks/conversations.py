@@ -20,7 +20,8 @@ from typing import Any
 
 from tokenmill.config.values import added
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.rows import build_encoding_error
 from tokenmill.errors import ConfigError, FormatError, InputError
@@ -40,8 +41,6 @@ from tokenmill.tokens.chat.row_formats import (
     RowError,
     row_errors,
 )
-
-__all__: list[str] = []
 
 _Messages = list[dict[str, Any]]
 _UNSCORED = ("empty_answer", "undesirable", "tool_call")

@@ -23,16 +23,6 @@ from typing import Literal
 
 from tokenmill.evaluation.tasks.questions import Benchmark, Publication, Question, Row, spaced, table
 
-__all__ = [
-    "CORE_BENCHMARKS",
-    "CORE_METRIC",
-    "CORE_PROMPTS",
-    "CORE_TASKS",
-    "CoreTask",
-    "Span",
-    "core_tasks_of",
-]
-
 Span = Literal["", "after_prefix", "suffix", "continuation"]
 """The rule for which tokens of an item's choices are scored, after each text is tokenized as a whole.
 

@@ -19,8 +19,6 @@ from tokenmill.evaluation.tasks.questions import NOT_A_ROW, Question, Row
 from tokenmill.evaluation.tasks.suites import PromptingConfig
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__ = ["check_core_model", "check_core_options", "prompt_version", "read_core"]
-
 _ORDER_SEED = 1337
 _FIRST_EXAMPLES_SEED = 1234
 

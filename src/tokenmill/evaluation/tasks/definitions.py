@@ -31,8 +31,6 @@ from tokenmill.evaluation.tasks.questions import (
 from tokenmill.evaluation.tasks.suites import Suite
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class TaskDefinition:

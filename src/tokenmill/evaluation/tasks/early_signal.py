@@ -13,8 +13,6 @@ from types import MappingProxyType
 
 from tokenmill.evaluation.tasks.questions import Benchmark, Listing, Question, Row, hub_splits, spaced, table
 
-__all__ = ["EARLY_SIGNAL"]
-
 
 def _labelled(row: Row, query: str, question: str) -> Question:
     """Build a question from a row whose choices have labels, and whose ``answerKey`` is one of them."""

@@ -18,8 +18,6 @@ from tokenmill.evaluation.tasks.items import describe_row_error
 from tokenmill.evaluation.tasks.questions import NOT_A_ROW, GenerativeQuestion, Question, Row
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 SEPARATOR = "\n\n"
 """Text after every example."""
 

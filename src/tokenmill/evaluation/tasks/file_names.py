@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 _SUFFIXES = re.compile(r"(\.\w+)?\.(gz|zstd?|bz2|xz|lz4)$|\.\w+$")
 _RESERVED = re.compile("[.:]")
 """Matches the characters that separate the parts of a metric's key and of a subtask's name."""

@@ -22,8 +22,6 @@ from types import MappingProxyType
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.questions import Benchmark, GenerativeQuestion, Question, Row, spaced
 
-__all__ = ["FORMULATIONS", "LETTERS", "formulate", "version_of"]
-
 LETTERS = string.ascii_uppercase
 
 

@@ -11,8 +11,6 @@ import string
 from tokenmill.errors import InputError
 from tokenmill.tokens.chat.row_formats import Row
 
-__all__: list[str] = []
-
 _PASSAGE = re.compile(r"(passage|context|article|paragraph|document)s?|story|premise", re.IGNORECASE)
 _OPTIONS = re.compile(r"(answer_)?(options|choices)|endings|alternatives", re.IGNORECASE)
 _ASK_WITHOUT = "to ask without them, name the prompt: --prompt-column NAME"

@@ -20,8 +20,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from tokenmill import storage
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.lines import read_lines_of
-from tokenmill.data.formats.reading import Account, ReadContext, ReaderConfig
+from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.rows import is_table, read_records, refuse_broken
 from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.core import Span
@@ -30,8 +31,6 @@ from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.listing.locations import files_of_paths, list_input
 from tokenmill.tokens.chat.messages import Chat
-
-__all__ = ["PREPARED", "Item", "Problem", "read_lines", "whole_file"]
 
 PREPARED = "items"
 """Format of files that hold prepared items."""

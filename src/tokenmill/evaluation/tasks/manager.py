@@ -64,8 +64,6 @@ from tokenmill.evaluation.tasks.suites import DEFAULT, SUITES, PromptingConfig, 
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.storage import paths
 
-__all__ = ["OTHERS", "AnyBenchmark", "TaskManager"]
-
 AnyBenchmark = Benchmark[Question | GenerativeQuestion]
 OTHERS = "*"
 """Key in ``asks`` for all benchmarks that are not listed."""

@@ -20,7 +20,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.formats.reading import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.grading.answers import check_judge
@@ -44,8 +45,6 @@ from tokenmill.evaluation.tasks.trained_columns import (
 )
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.row_formats import has_column
-
-__all__: list[str] = []
 
 _DOCUMENT_COLUMNS = re.compile(
     r"text|meta(data)?|(\w+_)?(id|ur[li]|path|date|time|timestamp|at|count|length)|title|authors?|source|dump"

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-__all__ = ["Benchmark", "GenerativeQuestion", "Listing", "Publication", "Question", "Question_co", "Row"]
-
 Row = Mapping[str, Any]
 NOT_A_ROW = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 """The exceptions that a prompt function raises for a row in the wrong format."""

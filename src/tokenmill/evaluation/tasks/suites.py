@@ -20,8 +20,6 @@ from tokenmill.config.values import check_range
 from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS
 
-__all__ = ["DEFAULT", "SUITES", "PromptingConfig", "Suite", "SuiteGeneration"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PromptingConfig:

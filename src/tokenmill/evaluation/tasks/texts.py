@@ -10,15 +10,12 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from tokenmill.data.document import Document
-from tokenmill.data.formats.account import WholeInput
-from tokenmill.data.formats.reading import Account
+from tokenmill.data.formats.account import Account, WholeInput
 from tokenmill.data.readers import read_documents
 from tokenmill.errors import FormatError, InputError
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.file_names import name_file_tasks
 from tokenmill.run_folder.jobs.job import Piece, Tolerance
-
-__all__: list[str] = []
 
 PERPLEXITY = "perplexity"
 """A pseudo task name with which the user declares that the given files are documents."""

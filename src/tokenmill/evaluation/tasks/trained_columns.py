@@ -10,15 +10,13 @@ import itertools
 from collections.abc import Mapping, Sequence
 
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.formats.reading import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.evaluation.tasks.conversations import ConversationsConfig
 from tokenmill.evaluation.tasks.items import REWARD
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.tokens.chat.fitting_columns import find_fitting_columns
 from tokenmill.tokens.chat.row_formats import NAMES, PublishedRow, Row, has_column
-
-__all__: list[str] = []
 
 Columns = Mapping[str, str]
 """Maps a standard column name, such as ``prompt``, to its name in the user's files."""

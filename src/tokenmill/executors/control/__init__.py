@@ -11,5 +11,3 @@ postmortem        finds why a launch ended, and chooses the resources of the nex
 preview           implements the dry run
 trust             asks for confirmation before a run of another account is used
 """
-
-__all__: list[str] = []

@@ -18,8 +18,6 @@ from tokenmill.executors.demands import OpenJob
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.planning.widths import LaunchSizer
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class LaunchAdmission:

@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.launch import BlockingExecutor, Executor
 
-__all__ = ["with_reports"]
-
 _log = logging.getLogger("tokenmill.driver")
 INTERVAL_SECONDS = 3.0
 

@@ -22,8 +22,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.storage.sharing import user_name
 
-__all__ = ["withdraw_changed_requests"]
-
 _log = logging.getLogger("tokenmill.driver")
 _REQUESTS = (
     "time_seconds",

@@ -47,8 +47,6 @@ from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["prepare_code", "restart_frozen", "resume_command", "with_source_checks"]
-
 _POLLS_PER_CHECK = 5
 """Number of the driver's polls between two checks of the source files against the snapshot."""
 _log = logging.getLogger("tokenmill.driver")

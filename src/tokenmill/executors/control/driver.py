@@ -48,9 +48,9 @@ from tokenmill.executors.control.postmortem import (
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.sharing import SharedLaunches, is_occupied
 from tokenmill.executors.control.trust import confirm_run
-from tokenmill.executors.demands import OpenJob
+from tokenmill.executors.demands import JobSize, OpenJob
 from tokenmill.executors.launch import STOPPED_MARK, Executor, Launch, check_recorded, launches_of, new_token
-from tokenmill.executors.planning.forecast import Forecast, JobSize
+from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.executors.planning.widths import LaunchSizer
 from tokenmill.executors.refusals import check_detach
 from tokenmill.executors.run_state import JobStatus, job_status
@@ -66,8 +66,6 @@ from tokenmill.run_folder.removals import (
     refuse_missing_removals,
     refuse_unfinished,
 )
-
-__all__ = ["Driver", "run_recipe"]
 
 _FOLD_SECONDS = 30.0
 """Interval at which small commit records are folded, that is packed into one file."""

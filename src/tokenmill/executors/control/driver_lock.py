@@ -27,12 +27,10 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
+from tokenmill.base.system import machine_id, start_time
 from tokenmill.errors import IdentityError, InputError, StorageError, TokenmillError
 from tokenmill.run_folder.files.layout import parse_numbers
-from tokenmill.run_folder.leases import machine_id, start_time
 from tokenmill.run_folder.reading import DRIVER_SILENCE_SECONDS, driver_of
-
-__all__ = ["DriverLock", "TakenOverError", "abandoned_lock", "mark_substitute", "newest_claim"]
 
 MAX_BRIEF_SECONDS = 30.0
 """The longest time to wait for a brief driver (a gate, or a command with --detach) to finish."""

@@ -10,8 +10,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch, Obstacle
 from tokenmill.storage.retries import Backoff
 
-__all__ = ["JobProgress"]
-
 _MAX_BACKOFF_SECONDS = 300.0
 
 

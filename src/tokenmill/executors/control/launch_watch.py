@@ -28,8 +28,6 @@ from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.leases import LaunchMonitor
 from tokenmill.run_folder.task.clock import AwakeClock
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.driver")
 _EXCLUSION_POLLS = 10
 """Number of polls after which the excluded nodes are applied to queued jobs again, even if unchanged."""

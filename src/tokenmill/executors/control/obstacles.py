@@ -18,8 +18,6 @@ from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seco
 from tokenmill.executors.waiting.reasons import SUSPENDED_STATES, find_wait_cause, find_wait_reason
 from tokenmill.executors.waiting.submissions import QueuedJob
 
-__all__: list[str] = []
-
 _OBSTACLE_POLLS = 3
 """Number of consecutive polls that must show the same obstacle, since SLURM revises its reasons."""
 _FULL_QUEUE_POLLS = 4

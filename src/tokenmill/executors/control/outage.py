@@ -11,8 +11,6 @@ from collections.abc import Callable
 from tokenmill.run_folder.evidence.failures import error_class, is_outage
 from tokenmill.run_folder.files.events import Event, EventKind, record_event
 
-__all__ = ["Outage", "SchedulerOutage", "outage_event"]
-
 MAX_OUTAGE_SECONDS = 12 * 3600.0
 """The longest storage outage that a driver on a cluster waits out. It covers a night without staff."""
 MAX_LOCAL_OUTAGE_SECONDS = 120.0

@@ -20,8 +20,6 @@ from tokenmill.executors.refusals import DEADLOCK_TAG
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job, Resources
 
-__all__: list[str] = []
-
 
 def find_partner_refusal(jobs: Iterable[Job], executor: Executor) -> SubmissionError | None:
     """Return an error if a trainer and its sampler can never run at once on this machine, else None."""

@@ -21,8 +21,6 @@ from tokenmill.executors.launch import Executor
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["poll_until_done"]
-
 _MAX_PAUSE_SECONDS = 30.0
 _PAUSE_FACTOR = 3.0
 """Length of the pause between two polls, as a multiple of the time that the last poll took.

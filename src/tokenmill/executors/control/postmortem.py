@@ -37,8 +37,6 @@ from tokenmill.run_folder.evidence.records import (
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["is_classified"]
-
 MAX_IDLE_LAUNCHES = 3
 """Number of consecutive launches without any attempt after which a job is given up."""
 _JUDGED = "judged.json"

@@ -23,8 +23,6 @@ from tokenmill.run_folder.removals import inherit_removals, list_earlier_runs, l
 from tokenmill.run_folder.republishing import renew_publications
 from tokenmill.run_folder.restore import restore_released
 
-__all__ = ["prepare_run"]
-
 
 def prepare_run(
     recipe: Recipe,

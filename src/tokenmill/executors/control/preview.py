@@ -11,16 +11,14 @@ from tokenmill import storage
 from tokenmill.base.quantities import parse_duration
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import QuotesScripts
-from tokenmill.executors.demands import GroupSubmitter, JobGroup, OpenJob
+from tokenmill.executors.demands import GroupSubmitter, JobGroup, JobSize, OpenJob
 from tokenmill.executors.launch import Executor, Launch
-from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources, num_tasks_of
+from tokenmill.executors.planning.forecast import Forecast, granted_resources, num_tasks_of
 from tokenmill.executors.sites.billing import BilledHours, Quote
 from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.restore import jobs_to_do
-
-__all__ = ["JobPreview", "preview_recipe"]
 
 PREVIEW_TOKEN = "0" * 8
 """Placeholder for the launch token in scripts."""

@@ -15,8 +15,6 @@ from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.planning.groups import find_gpu_partners, find_trainer
 from tokenmill.run_folder.graph import Node
 
-__all__: list[str] = []
-
 
 def is_occupied(progress: JobProgress, live: set[str]) -> bool:
     """Return whether a job has a live launch, or an ended one whose last records may still arrive.

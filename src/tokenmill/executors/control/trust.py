@@ -28,8 +28,6 @@ from tokenmill.run_folder.secrets.streams import unfiltered
 from tokenmill.storage.names import JOB_YAML, PICKLES, RECORD_JSON, RUN_JSON
 from tokenmill.storage.sharing import user_name
 
-__all__: list[str] = []
-
 TRUST_OPTION = "--trust-run"
 CONFIRMED_VARIABLE = "TOKENMILL_CONFIRMED_RUN"
 """Environment variable with the run that a command confirmed before it started this process.

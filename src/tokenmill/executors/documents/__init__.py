@@ -8,5 +8,3 @@
 ``executors.isolation`` runs attempts in a child process, so that the parent sees on which document it dies.
 The entries of data jobs take part through ``data.guard``.
 """
-
-__all__: list[str] = []

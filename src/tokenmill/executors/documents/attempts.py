@@ -26,8 +26,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.document_faults import RECORD_KEY, FaultSearch
 from tokenmill.run_folder.task.document_watch import SearchStep
 
-__all__: list[str] = []
-
 _DEATHS = ("killed", "lost", "timeout")
 """Failure classes that a document may have caused."""
 

@@ -19,8 +19,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 from tokenmill.run_folder.task.document_watch import DocumentWatch, SearchStep, describe_work
 
-__all__: list[str] = []
-
 DOCUMENT_SECONDS = 180.0
 """Time limit for one document in one block, unless the job sets ``hang_seconds``."""
 _FURTHER_DOCUMENT_SHARE = 1 / 60

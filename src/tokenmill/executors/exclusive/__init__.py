@@ -7,5 +7,3 @@
 >>> make_key("/run/job", "launch", 0) == make_key("/run/job", "launch", 1)
 False
 """
-
-__all__: list[str] = []

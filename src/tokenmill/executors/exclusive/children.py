@@ -17,8 +17,6 @@ from collections.abc import Collection, Iterator
 from tokenmill.base import system
 from tokenmill.base.internals import warn_of_fallback
 
-__all__: list[str] = []
-
 _SHARD_BITS = 22
 _KEY_BYTES = 5
 _EXIT_SECONDS = 5.0

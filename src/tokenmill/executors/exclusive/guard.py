@@ -20,8 +20,6 @@ from tokenmill.base.child_python import same_path_command
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.exclusive.children import kill_children, make_key
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 0.1
 _PIPE_BYTES = 1 << 20
 _LATE_SHARE = 0.25

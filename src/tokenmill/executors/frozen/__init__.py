@@ -16,5 +16,3 @@ find its files, and ``script_code`` leaves out the files that ``script_history``
 objects of a script or a notebook, which no task can import. ``assignments`` finds module variables that the
 user has changed at run time, which tasks will not see.
 """
-
-__all__: list[str] = []

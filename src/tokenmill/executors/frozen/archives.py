@@ -20,17 +20,6 @@ from types import ModuleType
 
 import tokenmill
 
-__all__ = [
-    "MAX_DATA_BYTES",
-    "PACKAGE",
-    "SourceFile",
-    "archive_name",
-    "pack",
-    "read_source",
-    "tokenmill_files",
-    "zip_of",
-]
-
 PACKAGE = Path(tokenmill.__file__).parent
 MAX_DATA_BYTES = 1 << 20
 """Size above which a file among the user's modules or the configs counts as data, and is not frozen."""

@@ -23,8 +23,6 @@ from pathlib import Path
 from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.pickles import Digester, is_generator
 
-__all__: list[str] = []
-
 _MUTATORS = frozenset(
     {"add", "append", "clear", "discard", "extend", "insert", "pop", "remove", "setdefault", "sort", "update"}
 )

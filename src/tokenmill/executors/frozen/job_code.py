@@ -17,8 +17,6 @@ from tokenmill.executors.frozen.script_history import RunHistory
 from tokenmill.executors.frozen.unfrozen import UnfrozenCode
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class JobCode:

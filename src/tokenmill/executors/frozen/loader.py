@@ -23,16 +23,6 @@ from importlib.machinery import FileFinder, ModuleSpec, PathFinder, SourceFileLo
 from importlib.util import module_from_spec, spec_from_file_location
 from types import CodeType
 
-__all__ = [
-    "IMAGE_OPTION",
-    "SnapshotFinder",
-    "active_snapshot",
-    "import_modules_from",
-    "is_snapshot",
-    "local_folder",
-    "unpack",
-]
-
 IMAGE_OPTION = "tokenmill_snapshot"
 """Name of the ``python -X`` option that gives the snapshot to a worker whose container has tokenmill."""
 PACKAGE_OPTION = "tokenmill_package"

@@ -31,8 +31,6 @@ from tokenmill.run_folder.graph import select_identifying_options
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 
-__all__ = ["MAX_PACKAGE_BYTES", "MAX_PACKAGE_FILES", "UserModules"]
-
 MAX_PACKAGE_FILES = 2000
 MAX_PACKAGE_BYTES = 32 << 20
 """Size limits of a top-level package. A larger package is not frozen, since every node keeps a copy."""

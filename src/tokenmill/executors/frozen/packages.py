@@ -18,8 +18,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.frozen.loader import is_snapshot
 from tokenmill.run_folder.files.events import Event, record_event
 
-__all__ = ["PACKAGES", "Role", "check_packages", "installed_versions"]
-
 PACKAGES = "packages.json"
 """File in a snapshot with the package versions for each role.
 

@@ -32,8 +32,6 @@ from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.moved import name_in_digests
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 DIGEST_BYTES = 16
 _PROTOCOL = 5
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})

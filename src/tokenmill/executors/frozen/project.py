@@ -16,8 +16,6 @@ from tokenmill.executors.frozen.archives import SourceFile, is_private, read_sou
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.frozen.project_search import MAX_DATA_ENTRIES, ProjectSearch
 
-__all__: list[str] = []
-
 _IMPORT = re.compile(
     rb"^[ \t]*(?:from|import)[ \t]+([A-Za-z_][\w.]*)(?:[ \t]+import[ \t(]+(\w+))?", re.MULTILINE
 )

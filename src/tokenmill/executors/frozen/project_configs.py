@@ -21,8 +21,6 @@ from typing import Literal
 
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 
-__all__: list[str] = []
-
 ConfigChange = Literal["edit", "doubtful", "output"]
 
 _MAX_FILES_IN_FOLDER = 100

@@ -22,8 +22,6 @@ from tokenmill.executors.frozen.project_configs import names_config
 from tokenmill.executors.frozen.scripts import CONFIG_SUFFIXES
 from tokenmill.storage.names import RUN_JSON
 
-__all__: list[str] = []
-
 MAX_FOLDERS = 5000
 MAX_ENTRIES = 200_000
 MAX_SECONDS = 10.0

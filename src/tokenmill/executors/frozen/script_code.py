@@ -43,8 +43,6 @@ from tokenmill.executors.frozen.scripts import (
 from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _PROJECT_KEY = "."
 """Key in a job's digests that marks them as covering its whole project. Releases up to 0.7 omit it."""
 _DOTTED_NAME = re.compile(r"(?<![\w./-])[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)+")

@@ -14,8 +14,6 @@ from tokenmill.run_folder.files.paths import is_job, list_folder_names, locate_j
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _SILENT_SECONDS = 120.0
 """Time after its last heartbeat in which an attempt without a recorded end may still have written files."""
 _MAX_CLOCK_OFFSET_SECONDS = 600.0

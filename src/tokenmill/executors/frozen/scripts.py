@@ -18,8 +18,6 @@ from pathlib import Path
 from tokenmill.base.environment import variable
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES
 
-__all__: list[str] = []
-
 _MAX_SHELL_SCRIPT_BYTES = 1 << 20
 _SHELLS = ("bash", "sh", "zsh")
 _WORD = re.compile(r"""[^\s;&|()<>'"`\\]+""")

@@ -43,18 +43,6 @@ from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.storage.sharing import is_shared_with_team, make_folders
 
-__all__ = [
-    "FrozenCode",
-    "Snapshot",
-    "can_freeze",
-    "code_lines",
-    "current_url",
-    "estimate_snapshot_bytes",
-    "read_frozen",
-    "site_folders",
-    "snapshot_path",
-]
-
 _FORMAT = 1
 _log = logging.getLogger("tokenmill.driver")
 

@@ -32,8 +32,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.record.fields import RunSoftware
 from tokenmill.run_folder.record.stored import read_record, write_record
 
-__all__: list[str] = []
-
 MAIN_PACKAGES = ("python", "torch", "triton", "numpy", "numba", "tokenizers", "transformers")
 """The packages that a summary of the run shows. The run's record lists all packages."""
 _log = logging.getLogger("tokenmill.driver")

@@ -21,8 +21,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.option_files import list_custom_paths
 from tokenmill.run_folder.listings import is_large
 
-__all__: list[str] = []
-
 _PACKAGE_PREFIX = "the installed package "
 
 

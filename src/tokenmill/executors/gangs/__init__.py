@@ -7,5 +7,3 @@ nccl_log         reads from NCCL's log which transport it has chosen
 fabric           compares that transport with the node's fast network
 ending           records a rank's error before its cleanup, and ends its process under NCCL
 """
-
-__all__: list[str] = []

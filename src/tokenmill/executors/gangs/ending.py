@@ -22,8 +22,6 @@ from tokenmill.base.internals import has_internal
 from tokenmill.run_folder.evidence.last_failure import describe_last_failure
 from tokenmill.run_folder.jobs.job import TaskStopped
 
-__all__: list[str] = []
-
 MAX_CLEANUP_SECONDS = 45.0
 """Time allowed from an error to the exit, enough to finish writing a checkpoint and close the trackers."""
 _MAX_TEARDOWN_SECONDS = 20.0

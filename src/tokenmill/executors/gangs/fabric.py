@@ -12,8 +12,6 @@ from tokenmill.errors import GangError
 from tokenmill.executors.gangs.nccl_log import NcclLog, capture_nccl_log, read_nccl_settings
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 TRANSPORT_KEY = "nccl"
 """Key in ``Task.findings`` for NCCL's network, its links, and the name of any unused fabric."""
 _PLUGIN_FIX = "put aws-ofi-nccl and libfabric on LD_LIBRARY_PATH, as in the site example_{}"

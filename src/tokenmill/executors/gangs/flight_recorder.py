@@ -19,8 +19,6 @@ from tokenmill.base.environment import set_defaults, user_variable, variable
 from tokenmill.base.jit.folders import node_folder
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["request_flight_record", "start_flight_recorder"]
-
 _NUM_COLLECTIVES = 2000  # the number of recent collectives that the recorder keeps
 _PIPE_VARIABLE = "TORCH_NCCL_DEBUG_INFO_PIPE_FILE"
 _FILE_VARIABLE = "TORCH_FR_DUMP_TEMP_FILE"

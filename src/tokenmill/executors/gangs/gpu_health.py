@@ -18,8 +18,6 @@ from tokenmill.errors import NodeError
 from tokenmill.executors.gangs.roll_call import START_SECONDS
 from tokenmill.run_folder.jobs.job import Resources, Task
 
-__all__ = ["check_gpu_health", "count_own_gpus", "read_driver_version"]
-
 _KILL_SECONDS = 1.0
 _NUM_AWAITED_CALLS = 10
 """Number of slow driver calls that the other ranks wait for. Only those that initialise a GPU are slow."""

@@ -12,8 +12,6 @@ import json
 import sys
 from collections.abc import Iterator, Sequence
 
-__all__: list[str] = []
-
 _NVML_FAULTS = {
     8: "its power cables are not attached (NVML_ERROR_INSUFFICIENT_POWER)",
     10: "it does not answer (NVML_ERROR_TIMEOUT)",

@@ -35,8 +35,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.task.pace import TimedActivity
 from tokenmill.storage.beneath import open_unless_link
 
-__all__ = ["watch_for_hang"]
-
 _MAX_POLL_SECONDS = 5.0
 _SILENT_POLLS = 4
 """Missed polls after which faulthandler dumps the stacks."""

@@ -24,8 +24,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.environment import use_variable, variable, variables
 from tokenmill.base.jit.folders import node_folder
 
-__all__: list[str] = []
-
 _NETWORK = lazy_pattern(r"NCCL INFO Using network (.+)")
 _PROVIDER = lazy_pattern(r"NET/OFI Selected [Pp]rovider is ([^\s,]+)")
 _LINK = lazy_pattern(r" -> .* via (P2P/MNNVL|P2P|SHM|NET)\b(?:.*(/GDRDMA))?")

@@ -24,8 +24,6 @@ from tokenmill.run_folder.files.versions import installation_id, read_code_diges
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.task.clock import AwakeClock
 
-__all__ = ["START_SECONDS", "call_roll", "check_size", "stop_check"]
-
 START_SECONDS = 300.0
 """Timeout for all ranks to arrive."""
 PATIENCE_SECONDS = 20.0

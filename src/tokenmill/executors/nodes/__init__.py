@@ -6,5 +6,3 @@
 >>> affordable(["n2", "n3"], nodes={"n1", "n2", "n3"}, num_needed=2)
 ['n3']
 """
-
-__all__: list[str] = []

@@ -22,14 +22,6 @@ from tokenmill.run_folder.evidence.records import AttemptRecord, as_lost
 from tokenmill.run_folder.files.events import Event, EventKind, record_event
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = [
-    "blame_own_node",
-    "judge_attempt",
-    "lift_suspicion",
-    "read_verdicts",
-    "report_stop",
-]
-
 _NUM_WRITERS = 16
 """Number of threads that write the ranks' records.
 

@@ -13,16 +13,6 @@ from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.files.events import Event, record_event
 
-__all__ = [
-    "Exclusion",
-    "affordable",
-    "check_node_name",
-    "clear_node",
-    "exclude_node",
-    "excluded_nodes",
-    "read_exclusions",
-]
-
 _NODE_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 
 

@@ -18,8 +18,6 @@ from dataclasses import dataclass, replace
 from tokenmill.executors.nodes.suspects import Cause, StepEnd, weigh_evidence
 from tokenmill.run_folder.evidence.records import AttemptRecord, since_progress
 
-__all__ = ["Verdict"]
-
 MAX_PROOFS = 2
 """Number of consecutive attempts without progress in which the same error may exclude new nodes.
 

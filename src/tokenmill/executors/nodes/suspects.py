@@ -20,8 +20,6 @@ from tokenmill.run_folder.evidence.records import (
     AttemptRecord,
 )
 
-__all__ = ["Cause", "StepEnd", "find_cause", "is_minority"]
-
 Record = Mapping[str, Any]
 
 

@@ -7,5 +7,3 @@ scratch    finds a node's space for temporary files
 shortages  warns of tasks that will need more memory, scratch space or time than any node has
 estimate   the protocol by which a job's entry function predicts its time and memory, and checks its inputs
 """
-
-__all__: list[str] = []

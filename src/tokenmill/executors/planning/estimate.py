@@ -22,27 +22,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import EntryRole, role_of_entry
 from tokenmill.run_folder.jobs.sources import Source
 
-__all__ = [
-    "Checker",
-    "Continuation",
-    "Duration",
-    "EstimateRequest",
-    "EstimateTable",
-    "Estimator",
-    "Findings",
-    "Function",
-    "InputOrigin",
-    "JobEstimate",
-    "checker",
-    "checker_of",
-    "continuation_of",
-    "continues",
-    "estimator",
-    "estimator_of",
-    "is_before_queue",
-    "problem_text",
-]
-
 _Value = TypeVar("_Value", int, float, str)
 
 

@@ -26,8 +26,6 @@ from tokenmill.run_folder.jobs.sizes import (
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import JobFolder, input_files
 
-__all__ = ["Forecast", "JobSize", "granted_resources", "num_tasks_of"]
-
 _MAX_SURPRISE = 100
 """Safety factor on a forecast input size.
 

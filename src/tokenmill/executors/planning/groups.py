@@ -16,8 +16,6 @@ from typing import NamedTuple
 from tokenmill.executors.demands import JobGroup
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 MAX_NODES = 32
 """The most nodes for a group of small jobs. Larger allocations wait longer than one-node array tasks."""
 MAX_JOB_SECONDS = 3600

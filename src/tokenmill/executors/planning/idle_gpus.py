@@ -8,8 +8,6 @@ import shlex
 
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 
 def check_gpus_per_task(job: Job) -> list[str]:
     """Return a warning if the job's tasks would hold GPUs that they do not use.

@@ -14,8 +14,6 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 
 def is_scratch_in_memory(job: Job, executor: Executor) -> bool:
     """Return whether a job's temporary files are in RAM, and so count towards its tasks' memory."""

@@ -11,14 +11,13 @@ from dataclasses import replace
 
 from tokenmill.base import system
 from tokenmill.executors.adapter import ExecutorAdapter
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of, with_full_workload
+from tokenmill.executors.planning.forecast import granted_resources, num_tasks_of, with_full_workload
 from tokenmill.executors.planning.scratch import find_scratch_bytes, is_scratch_in_memory
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import estimate_scratch
 from tokenmill.run_folder.reporting import units
-
-__all__ = ["describe_memory_shortages"]
 
 PILOT_ADVICE = "; `tokenmill plan --pilot` measures the real need"
 _MAX_QUIET_SCRATCH_BYTES = 10**10

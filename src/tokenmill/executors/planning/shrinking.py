@@ -15,8 +15,6 @@ from typing import Any, TypeVar, cast
 
 from tokenmill.executors.planning.estimate import EstimateRequest
 
-__all__: list[str] = []
-
 NUM_SMOKE_STEPS = 4
 """Steps of a training job, which leave room for a step before the time-limit signal and after the restart."""
 NUM_SMOKE_ITEMS = 4

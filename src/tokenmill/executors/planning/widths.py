@@ -8,15 +8,14 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor, Launch
-from tokenmill.executors.planning.forecast import JobSize, granted_resources, num_tasks_of
+from tokenmill.executors.planning.forecast import granted_resources, num_tasks_of
 from tokenmill.executors.planning.groups import find_partners
 from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.graph import Node
 from tokenmill.run_folder.jobs.job import Job
-
-__all__ = ["LaunchSizer"]
 
 _MIN_GAIN_SECONDS = 120.0
 """Time that more tasks must save to justify a relaunch, which loses running shards and a queue position."""

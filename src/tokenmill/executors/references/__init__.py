@@ -21,5 +21,3 @@
 >>> is_path("sft"), is_path("mine/sft.yaml")
 (False, True)
 """
-
-__all__: list[str] = []

@@ -16,8 +16,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
 from tokenmill.storage.model_files import LAYOUTS
 
-__all__: list[str] = []
-
 ADAPTER_CONFIG = "adapter_config.json"
 TUNING_NAME = "tuning.json"
 """The file that records an adapter's fine-tuning and its base model. See ``models.tuning``."""

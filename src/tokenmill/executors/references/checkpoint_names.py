@@ -30,8 +30,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import refuse_swept, select_folders
 
-__all__: list[str] = []
-
 _STEP_NAME = re.compile(r"(.+?)/*(?::([\w-]+))?@(\d{1,18}|best|all)")
 BEST: Final = "best"
 ALL: Final = "all"

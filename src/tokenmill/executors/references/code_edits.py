@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 def follow_code(
     recipe: Recipe, run_url: str, modules: UserModules, *, refuses_doubt: bool = False

@@ -22,8 +22,6 @@ from tokenmill.run_folder.reading import (
     read_first_paths,
 )
 
-__all__: list[str] = []
-
 LARGE = "large"
 """Placeholder for the digest of an input that is too large to hash, or remote."""
 SHIPPED_FILES = frozenset(

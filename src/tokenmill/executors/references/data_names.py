@@ -15,8 +15,6 @@ from tokenmill.errors import InputError, MissingExtraError, NetworkError
 from tokenmill.executors.references.model_names import is_in_usual_folder
 from tokenmill.run_folder.listing.options import split_options
 
-__all__: list[str] = []
-
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _NAME = lazy_pattern(rf"[A-Za-z0-9][\w-]*/{_WORD}(?:@{_WORD})?", re.ASCII)
 _FILE = lazy_pattern(

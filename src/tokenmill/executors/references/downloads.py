@@ -17,8 +17,6 @@ from tokenmill.run_folder.lineage import is_import_in_place
 from tokenmill.run_folder.listing.locations import list_input, read_pin
 from tokenmill.run_folder.listing.options import split_options
 
-__all__ = ["NAMED_INPUTS", "TOKENIZER_INPUTS", "describe_models", "download_models"]
-
 
 def download_models(recipe: Recipe, run_dir: str) -> None:
     """Download into the Hub's cache the models that the recipe's incomplete jobs will read.

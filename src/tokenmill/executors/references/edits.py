@@ -47,8 +47,6 @@ from tokenmill.run_folder.reading import (
     read_run,
 )
 
-__all__: list[str] = []
-
 _UNKNOWN = "unknown"
 """Placeholder for the digest of content that an earlier release read without hashing it."""
 _KEEP_OPTION = "--keep-old-inputs"

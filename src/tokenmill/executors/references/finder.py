@@ -33,17 +33,6 @@ from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 
-__all__ = [
-    "FETCH_RUN",
-    "HOME",
-    "InputFinder",
-    "check_files",
-    "input_home",
-    "input_url",
-    "is_bare_name",
-    "use_input_home",
-]
-
 HOME = (Path(tokenmill.__file__).parent / "configs").resolve().parent
 """The folder that holds ``configs`` and ``slurm``: the checkout, or the installed package.
 

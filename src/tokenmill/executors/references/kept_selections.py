@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import TASKS_OPTION
 from tokenmill.run_folder.reading import folders_of, list_job_folders, skip_if_damaged
 
-__all__: list[str] = []
-
 _SELECTION = "selection"
 
 

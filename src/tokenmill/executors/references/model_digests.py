@@ -18,8 +18,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.storage.model_files import whole_name
 
-__all__: list[str] = []
-
 MIN_STAMPED_BYTES = 10_000_000
 """A file of at least this size is hashed again only if its size or timestamps have changed."""
 _MIN_ANNOUNCED_BYTES = 1_000_000_000

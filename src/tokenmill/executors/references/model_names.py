@@ -18,15 +18,6 @@ from tokenmill.run_folder.listing.options import split_options
 if TYPE_CHECKING:
     from tokenmill.storage.hub_download import HubModel
 
-__all__ = [
-    "describe_commit",
-    "download_hub_file",
-    "downloaded",
-    "hub_name",
-    "name_in_transformers",
-    "open_hub_model",
-    "path_or_hub",
-]
 
 _WORD = r"[A-Za-z0-9_][A-Za-z0-9_.-]*"
 _NAME = lazy_pattern(rf"((?:{_WORD}/)?{_WORD})(?:@({_WORD}))?((?:/{_WORD})+\.gguf)?")

@@ -13,8 +13,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.jobs.hardware import Hardware
 
-__all__ = ["find", "is_path", "load_hardware", "named_files"]
-
 
 def find(what: str, name: str, folder: str) -> str:
     """Return the URL of a YAML file that is given by path, or by name within ``folder``.

@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_folder_by_name, folders_of, list_job_folders
 
-__all__ = ["merge_command", "merge_command_of_run", "results_of"]
-
 FormatOption = Callable[[str], str]
 """A function from a new path to the command-line option that gives an input that path."""
 _MAX_CANDIDATES = 5

@@ -15,8 +15,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 class PinnedJobs:
     """A snapshot of the job folders that a run had when this object was created."""

@@ -15,8 +15,6 @@ from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 
 def refuse_replaced_models(task: Task) -> None:
     """Raise IdentityError if a job's local model or adapter differs from the one that its run recorded.

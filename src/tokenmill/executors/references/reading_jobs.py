@@ -18,8 +18,6 @@ from tokenmill.run_folder.reading import (
 )
 from tokenmill.run_folder.restore import jobs_to_do
 
-__all__: list[str] = []
-
 
 def match_readers(run_url: str, paths: tuple[str, ...]) -> Callable[[Node | JobFolder], bool]:
     """Return a predicate for whether a job reads these paths, where they are now or where they were first."""

@@ -11,8 +11,6 @@ from tokenmill.run_folder.listing import crawl
 from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listing.options import split_options
 
-__all__ = ["find_robots_records"]
-
 _MIN_SHARE = 0.01
 """Smallest share of a dump for which its robots.txt records are used automatically.
 

@@ -33,8 +33,6 @@ from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.originals import find_inherited_tokenizer
 from tokenmill.run_folder.reading import find_folder_by_name, folders_of, refuse_swept
 
-__all__: list[str] = []
-
 _RUN_STORES = ("s3://", "s3a://", "gs://", "gcs://", "memory://")
 _SHARD_ROLES = ("tokens", "tokens_merge", "tokens_import", "")
 """The roles of jobs that may write token shards. An index or an export has tokens in another format."""

@@ -11,8 +11,6 @@ from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.errors import InputError
 
-__all__: list[str] = []
-
 _VARIABLE = re.compile(r"(?<![^/])\$([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}", re.ASCII)
 """Matches ``$VAR`` or ``${VAR}`` in a path.
 

@@ -14,8 +14,6 @@ from tokenmill.run_folder.listing import crawl
 from tokenmill.run_folder.listing.locations import is_local_input, list_input
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["MAX_CRAWL_TASKS", "describe_reading_times", "describe_task_limits", "with_task_limits"]
-
 MAX_CRAWL_TASKS = 10
 
 

@@ -25,8 +25,6 @@ from tokenmill.run_folder.files.paths import is_run, parse_job_path
 from tokenmill.run_folder.history import is_superseded, parse_saved_step
 from tokenmill.run_folder.reading import folders_of
 
-__all__ = ["WeightsOrigin", "find_origin", "refuse_adapter"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class WeightsOrigin:

@@ -10,5 +10,3 @@ fabric_settings  the variables among them that configure NCCL and libfabric
 store_settings   the shell's S3 variables that jobs will lack
 hostlist         lists of nodes, such as gpu[01-04]
 """
-
-__all__: list[str] = []

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 GPU = "gres/gpu"
 QUOTE_JSON = "quote.json"
 """The file beside a batch script that holds a ``Quote`` for each of its components."""

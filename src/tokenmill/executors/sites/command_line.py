@@ -16,8 +16,6 @@ from typing import Any
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import PARTITION_FACTS, DefaultSite, Site
 
-__all__: list[str] = []
-
 _AS_FLAGS = ("reservation", "exclude", "nodelist", "begin", "mail_user", "mail_type", "exclusive")
 """The options that have no key in a site file, and so become sbatch flags."""
 _NOT_FOR_CONTROLLERS = ("gpu_type", "nodelist", "exclusive", "mail_type", "begin")

@@ -20,8 +20,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MAX_SHOWN = 4
 _REQUEST_FLAGS = {"time", "cpus-per-task", "cpus-per-gpu", "ntasks", *MEMORY, *GPUS}
 _TYPED_REQUESTS = (frozenset({"time"}), MEMORY, frozenset({"cpus-per-task", "cpus-per-gpu"}))

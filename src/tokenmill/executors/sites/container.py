@@ -30,18 +30,6 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import ConfigError
 
-__all__ = [
-    "Container",
-    "HostView",
-    "container_lines",
-    "container_words",
-    "gpu_export",
-    "missing_image",
-    "notice_signal",
-    "other_form",
-    "write_wrapper",
-]
-
 _APPTAINERS = ("apptainer", "singularity")
 _OTHER_RUNTIMES = ("ch-run", "docker", "enroot", "podman", "podman-hpc", "sarus", "shifter")
 _IMAGE_FILE = re.compile(r"[./~].*|[^:#]*\.(sif|simg|sqsh|sqfs|squashfs)")

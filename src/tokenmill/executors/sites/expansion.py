@@ -24,8 +24,6 @@ from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.secrets import secret_values
 
-__all__: list[str] = []
-
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 # Matches $$, $NAME, ${NAME} or ${NAME:-default}, any other "${" (an error), or a "~" or "~user" at the start
 # of a path in a colon-separated list.

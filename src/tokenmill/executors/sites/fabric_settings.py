@@ -22,8 +22,6 @@ from tokenmill.run_folder import secrets
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 _SETTING = lazy_pattern(
     r"(NCCL|RCCL|TORCH_NCCL|TORCH_FR|OFI_NCCL|FI|CXI|UCX|SHARP|RDMAV)_\w+|HSA_FORCE_FINE_GRAIN_PCIE", re.ASCII
 )

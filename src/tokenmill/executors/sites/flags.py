@@ -9,8 +9,6 @@ from collections.abc import Mapping
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 Flags = dict[str, str | bool]
 MEMORY = frozenset({"mem", "mem-per-cpu", "mem-per-gpu"})
 GPUS = frozenset({"gpus", "gpus-per-task", "gpus-per-node", "gpus-per-socket"})

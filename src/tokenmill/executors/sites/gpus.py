@@ -26,8 +26,6 @@ from tokenmill.executors.sites.command_line import without_options
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 
 class HardwareName(NamedTuple):
     """The name or file of a hardware description. It is empty if the site gives no hint."""

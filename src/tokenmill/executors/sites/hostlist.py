@@ -5,8 +5,6 @@ import re
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["expand_hostlist"]
-
 MAX_RANGE = 65_536
 """Largest range of numbers in a list, as in SLURM itself."""
 

@@ -14,8 +14,6 @@ from tokenmill.executors.sites.billing import check_weights
 from tokenmill.executors.sites.container import Container, other_form
 from tokenmill.executors.sites.flags import check_flags
 
-__all__: list[str] = []
-
 NUMBERS = (
     "cores_per_node",
     "gpus_per_node",

@@ -29,8 +29,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 
-__all__ = ["Mail", "Site"]
-
 DEFAULT_MAX_TASKS = 1000
 PARTITION_FACTS = (
     "cores_per_node",

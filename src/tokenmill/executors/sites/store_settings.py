@@ -11,8 +11,6 @@ from tokenmill.executors.sites.fabric_settings import parse_export
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 
 

@@ -18,8 +18,6 @@ from tokenmill.executors.sites.fabric_settings import list_passed_settings
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder import secrets
 
-__all__ = ["with_user_secrets", "with_user_settings"]
-
 _TOKENS = (
     "HF_TOKEN",
     "HUGGING_FACE_HUB_TOKEN",

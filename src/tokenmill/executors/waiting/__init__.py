@@ -7,5 +7,3 @@ losses       alerts for workers that were killed or lost their node
 dependency   the ``--dependency`` of a run
 followers    the SLURM jobs of ``--after``, which start a run later
 """
-
-__all__: list[str] = []

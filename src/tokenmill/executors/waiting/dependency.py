@@ -18,8 +18,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.waiting.followers import read_followers
 from tokenmill.run_folder.files.paths import is_run
 
-__all__: list[str] = []
-
 RUN_KINDS = ("afterok", "afternotok", "afterany")
 """The types of dependency that a run can fulfil."""
 _KINDS = (*RUN_KINDS, "after", "afterburstbuffer")

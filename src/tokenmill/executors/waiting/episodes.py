@@ -23,8 +23,6 @@ from tokenmill.executors.waiting.reasons import FULL_QUEUE, MISSING_HOURS, SUSPE
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.storage.retries import Backoff
 
-__all__: list[str] = []
-
 MAX_REFUSAL_SECONDS = 12 * 3600.0
 """The longest time to retry a refusal that is not known to be temporary. It covers a night without staff."""
 _MAX_PAUSE_SECONDS = 300.0

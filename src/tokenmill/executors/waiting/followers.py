@@ -13,8 +13,6 @@ from dataclasses import asdict, dataclass
 from tokenmill import storage
 from tokenmill.executors.waiting.submissions import Submission
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class Follower(Submission):

@@ -14,8 +14,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 MAX_DAILY_ALERTS = 5
 _PHRASE_BY_KIND = {
     "node": "has lost its node",

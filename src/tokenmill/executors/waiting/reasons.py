@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 from tokenmill.executors.waiting.submissions import QueuedJob
 
-__all__: list[str] = []
-
 SUSPENDED_STATES = ("SUSPENDED", "STOPPED")
 PENDING_STATES = ("PENDING", "REQUEUE_HOLD", "SPECIAL_EXIT", "RESV_DEL_HOLD")
 

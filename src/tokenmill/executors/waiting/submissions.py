@@ -16,16 +16,6 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage.names import MANIFEST_JSON
 from tokenmill.storage.sharing import user_name
 
-__all__ = [
-    "QueuedJob",
-    "Submission",
-    "abandon",
-    "controllers_of",
-    "is_open",
-    "submission_of",
-    "submissions_of",
-]
-
 STATUS_SECONDS = 5.0
 """Timeout of a queue query for which a user is waiting. After it, heartbeats are used instead."""
 _ABANDONED = "abandoned.json"

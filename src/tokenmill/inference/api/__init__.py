@@ -12,5 +12,3 @@ The server (``tokenmill.serving``) and the jobs that process batch files both us
     response_tools      translates the tools of the Responses API to functions
     sampling_defaults   reads a model's ``generation_config.json``
 """
-
-__all__: list[str] = []

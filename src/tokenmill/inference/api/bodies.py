@@ -17,8 +17,6 @@ from tokenmill.tokens.chat.calls import Tools
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.chat.messages import Message as ChatMessage
 
-__all__ = ["MAX_BIAS", "ChatRequest", "CompletionRequest", "OpenAIMessage", "Options", "random_seed"]
-
 MAX_BIAS = 100
 """Limit on the magnitude of a ``logit_bias``."""
 _CONSTRAINT_OPTIONS: Mapping[str, tuple[str, Kind]] = {

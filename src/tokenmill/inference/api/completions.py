@@ -25,8 +25,6 @@ from tokenmill.tokens.chat.openai_form import finish_reason
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["MAX_ECHOED", "ApiModel", "Completions"]
-
 MAX_ECHOED = 1 << 19
 """Limit on the number of prompt log-probabilities in one response.
 

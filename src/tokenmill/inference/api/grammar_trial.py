@@ -11,8 +11,6 @@ import resource
 import subprocess
 import sys
 
-__all__ = ["MAX_CPU_SECONDS", "MAX_GRAMMAR_CHARS", "MAX_MEMORY_BYTES", "MIN_TRIED_CHARS", "trial_problem"]
-
 MAX_CPU_SECONDS = 3
 MAX_MEMORY_BYTES = 128 << 20
 MAX_GRAMMAR_CHARS = 1 << 20

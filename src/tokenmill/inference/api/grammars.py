@@ -21,8 +21,6 @@ from tokenmill.inference.generation.detokenise import TextStream
 from tokenmill.tokens.chat.parsing import ReplyParser
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ConstraintMatcher", "Grammars", "Kind", "Mask", "OutputConstraint", "lark_json", "lark_text"]
-
 Mask = npt.NDArray[np.bool_]
 Kind = Literal["json_schema", "regex", "choice", "tools"]
 _MAX_COPY_SECONDS = 0.4

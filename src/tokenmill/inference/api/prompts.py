@@ -15,8 +15,6 @@ from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.prompts import check_text_length
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["check_context", "check_token_ids", "raw_ids", "unprompted_ids", "unprompted_text"]
-
 _END_MARK = "tokenmill_final_message_ends_here"
 """A marker that is appended to the last message, to find its end in the rendered chat."""
 

@@ -20,8 +20,6 @@ from typing import Any, TypeVar
 from tokenmill.config import values
 from tokenmill.errors import InputError
 
-__all__ = ["NEUTRAL", "UnsupportedOptionError", "bounded", "check_neutral", "read_body", "without_nulls"]
-
 T = TypeVar("T")
 
 NEUTRAL: Mapping[str, tuple[Any, ...]] = {

@@ -23,8 +23,6 @@ from tokenmill.tokens.chat.parsing import ReplyParser, probe_text, prompt_end, r
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ReplyPlan", "ReplyStream", "plan_reply"]
-
 
 @dataclass(frozen=True)
 class _Markup:

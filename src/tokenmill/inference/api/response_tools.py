@@ -15,8 +15,6 @@ from typing import Any
 from tokenmill.errors import InputError
 from tokenmill.inference.api.reading import UnsupportedOptionError, without_nulls
 
-__all__ = ["ResponseTool", "join_name", "read_custom_input", "read_tools"]
-
 _MAX_NAME_LETTERS = 128
 """Maximum length of a namespace's name, which the prompt repeats for each of its tools."""
 _CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}

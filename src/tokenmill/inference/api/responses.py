@@ -29,8 +29,6 @@ from tokenmill.inference.api.reading import (
 )
 from tokenmill.inference.api.response_tools import join_name, read_custom_input, read_tools
 
-__all__ = ["ResponseEvents", "ResponseItem", "ResponsesRequest", "build_response"]
-
 Event = dict[str, Any]
 # For each type of content part, the key that holds its text.
 _TEXT_KEYS = dict.fromkeys(("input_text", "output_text", "text", "reasoning_text", "summary_text"), "text")

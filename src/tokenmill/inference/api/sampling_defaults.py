@@ -13,8 +13,6 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.api.reading import read_body, without_nulls
 from tokenmill.tokens.special import GENERATION_NAME
 
-__all__ = ["SamplingDefaults", "read_sampling_defaults"]
-
 _SUPPORTED = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 _UNSUPPORTED = {
     "typical_p": 1,

@@ -13,12 +13,11 @@ from torch import Tensor
 
 from tokenmill.errors import InputError
 from tokenmill.inference.engine_protocol import EngineLike
-from tokenmill.inference.generation.batching import Batcher, TokenScore
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.detokenise import TextStream, token_bytes
+from tokenmill.inference.generation.sequences import TokenScore
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["CompletionScores", "chat_scores", "check_scores", "score_between_steps", "score_prompt"]
 
 _LOGIT_VALUES = 1 << 22
 """Maximum number of logits in memory at once."""

@@ -5,5 +5,3 @@
 A backend is either a model in this process, whose requests ``body`` parses, or an HTTP endpoint, which
 ``server`` can start. ``table`` returns the answers as new columns of the user's own table.
 """
-
-__all__: list[str] = []

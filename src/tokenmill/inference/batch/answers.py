@@ -21,8 +21,6 @@ from typing import Any, BinaryIO, Self
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 _SYNC_SECONDS = 2.0
 """Interval between syncs to disk, or uploads to an object store."""
 _UNKNOWN = -1

@@ -28,22 +28,22 @@ from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.faults import REFUSES_REQUEST, EndpointFault
 from tokenmill.inference.endpoint.fields import AdaptedFields, report_adaptations
 from tokenmill.inference.endpoint.served_model import watch_served_model
-from tokenmill.inference.engine import Engine, task_engine, threads
-from tokenmill.inference.generation.batching import Batcher, SequenceState
+from tokenmill.inference.engine import Engine, task_engine
+from tokenmill.inference.generation.batching import Batcher
+from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.inference.loading import LoadedModel, checkpoint_engine
 from tokenmill.inference.ranks.lockstep import LeadingBatcher
 from tokenmill.inference.ranks.model_ranks import ModelRanks, open_ranks
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults, warn_of_missing_tools
 from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.reporting.telemetry import Counters
 from tokenmill.tokens.chat.begun import keep_begun_prompts
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__: list[str] = []
 
 AnswerStream = Iterator[tuple[BatchRequest, Answer]]
 _CHECK_SECONDS = 2.0

@@ -11,12 +11,10 @@ from tokenmill.inference.api.completions import ApiModel, Completions
 from tokenmill.inference.api.reading import check_neutral, read_body, without_nulls
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest
-from tokenmill.inference.generation.batching import SequenceState
 from tokenmill.inference.generation.detokenise import whole_text
+from tokenmill.inference.generation.sequences import SequenceState
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.tokenizer import Tokenizer
-
-__all__ = ["completions_of", "finished_choice"]
 
 
 def completions_of(

@@ -14,8 +14,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
-__all__ = ["run"]
-
 _MODEL_INPUTS = ("checkpoint", "tokenizer")
 
 

@@ -31,8 +31,6 @@ from tokenmill.inference.endpoint import MAX_STOPS, sampling_fields
 from tokenmill.inference.endpoint.fields import add_extra_body, cut_at_stop
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["Answer", "BatchRequest", "answer_text"]
-
 Answer = Mapping[str, Any]
 """The result for one row.
 

@@ -25,8 +25,6 @@ from tokenmill.errors import EndpointError
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.network.transport import probe_status
 
-__all__ = ["ServerConfig"]
-
 _GUARD = """
 key_file=$1; shift
 if [ -s "$key_file" ]; then export VLLM_API_KEY="$(cat "$key_file")"; fi

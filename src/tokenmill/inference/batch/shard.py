@@ -13,7 +13,8 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import Samples
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, account_of, report_reading
+from tokenmill.data.readers import Account
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError
 from tokenmill.inference.batch.answers import Answers
@@ -32,8 +33,6 @@ from tokenmill.inference.batch.rows import (
 )
 from tokenmill.inference.batch.table import NO_TEXT, add_answer_column, choose_column, returns_table
 from tokenmill.run_folder.jobs.job import Task
-
-__all__: list[str] = []
 
 _MAX_COUNTED_BYTES = 32_000_000
 """Largest shard whose rows are counted, by reading it once more, to show a total in the progress."""

@@ -17,8 +17,6 @@ from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 
-__all__: list[str] = []
-
 NO_TEXT = "no_text"
 """The reason given for a row whose prompt cells are empty. Such a row does not count as failed."""
 _SAMPLE_ROWS = 1000

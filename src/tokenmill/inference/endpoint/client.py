@@ -45,8 +45,6 @@ from tokenmill.inference.endpoint.texts import REFUSED, GeneratedText, TextPromp
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.tokens.chat.openai_form import openai_request
 
-__all__: list[str] = []
-
 InputT = TypeVar("InputT")
 ResultT = TypeVar("ResultT")
 

@@ -20,8 +20,6 @@ from typing import Any
 from tokenmill.errors import InputError
 from tokenmill.inference.endpoint.texts import TextScore
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class EchoedPrompt:

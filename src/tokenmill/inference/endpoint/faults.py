@@ -19,8 +19,6 @@ from typing import Any, Literal
 from tokenmill.errors import InputError
 from tokenmill.storage.retries import read_retry_after
 
-__all__: list[str] = []
-
 REFUSES_REQUEST = "the endpoint refused a request"
 MAX_JUDGE_REFUSED_SHARE = 0.2
 """Largest share of prompts that a judge model may refuse.

@@ -13,8 +13,6 @@ from tokenmill.inference.endpoint.faults import EndpointFault, list_choices
 from tokenmill.inference.generation.sampling import SamplingConfig, uniform
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 MAX_STOPS = 4
 """Maximum number of stop strings in a request, since some servers reject more.
 

@@ -32,8 +32,6 @@ from tokenmill.run_folder.reporting.telemetry import Counters, Number
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.retries import Backoff
 
-__all__: list[str] = []
-
 _PATHS = {"completions": "/completions", "chat": "/chat/completions"}
 _ADDRESS = re.compile(r"https?://([^][\s/@?#:]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[^\s?#]*)?")
 """Matches a valid ``base_url``. It has no query, and no password, which would appear in messages."""

@@ -24,8 +24,6 @@ from tokenmill.errors import InputChangedError
 from tokenmill.inference.endpoint.client import Endpoint
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 FINGERPRINT = "fingerprint"
 _CREATED = "created"
 _MIXED = "that of two models"

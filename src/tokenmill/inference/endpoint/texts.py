@@ -5,8 +5,6 @@ from typing import Any
 
 from tokenmill.tokens.chat.messages import Chat
 
-__all__: list[str] = []
-
 REFUSED = "refused"
 """Finish reason of a prompt that the server has refused."""
 

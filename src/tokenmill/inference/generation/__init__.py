@@ -9,5 +9,3 @@ The modules by topic:
     decoders     cpu_decoder (with cpu_steps and cpu_coverage), compiled_decoder; for GPUs ``inference.gpu``
     sampling     sampling (one sequence), next_tokens (all sequences of a step)
 """
-
-__all__: list[str] = []

@@ -29,23 +29,12 @@ from tokenmill.inference.engine_protocol import EngineLike
 from tokenmill.inference.generation.next_tokens import SequenceStep, sample_on_device, sample_on_host
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, uses_gpu
 from tokenmill.inference.generation.pages import MAX_ROWS, PAGE_SIZE, Pages
-from tokenmill.inference.generation.sequences import SequenceState, TextRequest, TokenScore
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.gpu.cache import fitting_tokens
 from tokenmill.inference.gpu.sizes import pass_tokens
 from tokenmill.inference.prefix import PagedPrefix
 from tokenmill.inference.speculative.speculation import DraftTokens
 from tokenmill.inference.speculative.throttle import Clock, DraftThrottle, StepTiming
-
-__all__ = [
-    "MAX_ROWS",
-    "Batcher",
-    "Draft",
-    "ScheduledSequence",
-    "SequenceState",
-    "TextRequest",
-    "TokenScore",
-    "check_speculation",
-]
 
 
 @dataclass(frozen=True, kw_only=True)

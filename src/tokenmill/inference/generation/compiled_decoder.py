@@ -22,8 +22,6 @@ from tokenmill.kernels.jit import power_of_two
 from tokenmill.models.rope import all_tables
 from tokenmill.models.transformer import Transformer
 
-__all__: list[str] = []
-
 # The smallest shapes that a pass is padded to. torch would compile a separate graph for a size of one.
 MIN_SEQUENCES = 2
 MIN_SLOTS = 64

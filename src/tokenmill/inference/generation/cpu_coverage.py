@@ -11,8 +11,6 @@ import torch
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 TAKEN = frozenset(
     (
         *("vocab_size", "hidden_size", "num_layers", "num_heads", "num_kv_heads", "head_dim"),

@@ -25,8 +25,6 @@ from tokenmill.inference.generation.paged_cache import PagedSpan, PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.transformer import Transformer
 
-__all__ = ["CpuDecoder", "cpu_decoder"]
-
 MAX_TOKENS = 64
 """Maximum tokens in one pass, so that its activations stay in the CPU's cache.
 

@@ -19,8 +19,6 @@ from tokenmill.inference.generation.cpu_decoder import MAX_TOKENS
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.tensor_parallel import ColumnLinear
 
-__all__: list[str] = []
-
 
 class CpuMatmuls:
     """Replacement kernels for those linear layers of a model's blocks that are float32 on a CPU.

@@ -28,8 +28,6 @@ from tokenmill.models.norms import LayerNorm, RMSNorm
 from tokenmill.models.rope import all_tables, query_factors
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _TABLE_POSITIONS = 256
 """Number of positions whose RoPE cosines and sines are computed at once, on first use."""
 

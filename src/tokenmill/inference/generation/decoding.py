@@ -7,8 +7,6 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-__all__ = ["Generated", "Prompt", "StopCondition", "StoppingCriteria"]
-
 StopCondition = Callable[[Sequence[int]], bool]
 """A function of a sequence's generated ids that returns True when the sequence should stop."""
 

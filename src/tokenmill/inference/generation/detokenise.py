@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from tokenmill.inference.generation.decoding import StopCondition
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["StopStrings", "TextStream", "cut_at", "new_text", "stop_condition", "token_bytes", "whole_text"]
-
 _UNFINISHED = "\ufffd"
 """Replacement character, for invalid or incomplete UTF-8."""
 _BYTE_TOKEN = re.compile("<0x([0-9A-Fa-f]{2})>")

@@ -16,8 +16,6 @@ from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.models.recurrent import RecurrentState
 
-__all__ = ["StaticCache"]
-
 
 class StaticCache:
     """A KV cache for a batch of rows that all grow by the same number of tokens.

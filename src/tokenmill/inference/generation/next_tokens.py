@@ -21,8 +21,6 @@ from tokenmill.inference.gpu.sampling import LogitsRow, sample_rows
 from tokenmill.inference.speculative.speculation import DraftTokens, SeededSampler, greedy_tokens, new_tokens
 from tokenmill.parallel.collectives import Group
 
-__all__ = ["SequenceStep", "sample_on_device", "sample_on_host"]
-
 
 class SequenceStep:
     """One sequence's walk through its tree of draft tokens during a step.

@@ -11,13 +11,12 @@ from dataclasses import replace
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.engine_protocol import EngineLike
-from tokenmill.inference.generation.batching import Batcher, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.decoding import Generated, Prompt, StoppingCriteria
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.generation.sampling import SamplingConfig
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.requests import by_prefix
-
-__all__ = ["generate_texts", "sample_requests"]
 
 
 def generate_texts(

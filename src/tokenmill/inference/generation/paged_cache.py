@@ -22,10 +22,9 @@ from torch import Tensor
 
 from tokenmill.inference.generation.pages import PAGE_SIZE
 from tokenmill.inference.uploads import upload_array
-from tokenmill.kernels.attention import ScoreOptions, attention, causal_mask
+from tokenmill.kernels.attention import ScoreOptions, attention
+from tokenmill.kernels.attention_masks import causal_mask
 from tokenmill.models.recurrent import RecurrentState
-
-__all__ = ["PageMemory", "PagedPass", "PagedSpan"]
 
 
 @dataclass(frozen=True, kw_only=True)

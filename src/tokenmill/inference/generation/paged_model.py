@@ -23,8 +23,6 @@ from tokenmill.inference.gpu.decoder import GpuDecoder
 from tokenmill.inference.uploads import upload
 from tokenmill.kernels.checking.fast_paths import is_on
 
-__all__ = ["PagedModel", "SequenceInput", "SequenceOutput", "uses_gpu"]
-
 # Former limits of the plain decoder, kept for programs that import them.
 MAX_TEXTS = 32
 MAX_GUESSES = 8

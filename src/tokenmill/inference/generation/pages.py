@@ -13,8 +13,6 @@ from array import array
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Sequence
 
-__all__ = ["PAGE_SIZE", "Pages"]
-
 PAGE_SIZE = 16
 MAX_ROWS = 256
 """Default limit on running sequences."""

@@ -20,18 +20,6 @@ import numpy.typing as npt
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import InputError
 
-__all__ = [
-    "Array",
-    "Penalties",
-    "SamplingConfig",
-    "choose",
-    "distribution",
-    "draw",
-    "greedy_token",
-    "logits_error",
-    "uniform",
-]
-
 Array = npt.NDArray[np.float64]
 _MIN_EXPONENT = -60.0
 """Lower bound for the exponent of an approximate float32 weight in ``_find_nucleus``.

@@ -12,8 +12,6 @@ from tokenmill.inference.generation.decoding import StopCondition
 from tokenmill.inference.generation.pages import PAGE_SIZE, Pages, next_key, page_keys
 from tokenmill.inference.generation.sampling import Penalties, SamplingConfig
 
-__all__ = ["SequenceState", "TextRequest", "TokenScore"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class TextRequest:

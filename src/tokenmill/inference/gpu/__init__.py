@@ -12,5 +12,3 @@
 
 Everything except the CUDA graphs also runs on CPU tensors, which is how it is tested without a GPU.
 """
-
-__all__: list[str] = []

@@ -29,8 +29,6 @@ from tokenmill.kernels.attention_masks import PackedSequences, packed_sequences
 from tokenmill.kernels.paged_flash import PageTable, count_parts, max_parts, paged_attention
 from tokenmill.models.recurrent import RecurrentState
 
-__all__ = ["GpuPass", "PassIndices", "is_decode", "paged_pass"]
-
 Ints = npt.NDArray[np.int64]
 
 _MAX_DECODE_TOKENS = 9

@@ -19,8 +19,6 @@ from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.devices import free_bytes
 
-__all__ = ["allocate_cache", "fitting_tokens", "token_bytes"]
-
 _MARGIN = 0.05
 """Share of a GPU's memory left for fragmentation, kernels, graphs, RoPE tables and NCCL."""
 

@@ -26,8 +26,6 @@ from tokenmill.kernels.checking.fast_paths import is_off, is_on, off_now
 from tokenmill.kernels.jit import use_triton
 from tokenmill.models.rope import RopeTables, all_tables
 
-__all__ = ["GpuDecoder"]
-
 
 class _Span(NamedTuple):
     """One sequence's new positions in a pass, with the length of that sequence."""

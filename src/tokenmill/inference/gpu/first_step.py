@@ -51,8 +51,6 @@ from tokenmill.kernels.jit import reporting_compilations
 from tokenmill.parallel.collectives import Group, gather_objects
 from tokenmill.run_folder.jobs.job import Task
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.inference")
 _SUBJECT = "engine"
 """The key under which the verdict of the engine's comparison is stored."""

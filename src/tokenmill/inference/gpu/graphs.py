@@ -18,8 +18,6 @@ from torch import Tensor
 from tokenmill.inference.uploads import staged
 from tokenmill.kernels.jit import divide_up, power_of_two
 
-__all__ = ["MAX_GRAPH_TOKENS", "Graphs", "bucket"]
-
 MAX_GRAPH_TOKENS = 1024
 """The largest bucket. A larger pass keeps the GPU busy for longer than the host needs to launch it."""
 _BUCKET_STEP = 64

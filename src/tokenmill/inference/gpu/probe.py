@@ -32,8 +32,6 @@ from tokenmill.inference.requests import Ids, ScoreRequest
 from tokenmill.models.attention import ForwardContext
 from tokenmill.models.experts import Router
 
-__all__: list[str] = []
-
 _MAX_LENGTH = 300
 """Length of the longest sequence, if the engine allows it.
 

@@ -28,8 +28,6 @@ from tokenmill.inference.speculative.speculation import (
 from tokenmill.inference.uploads import upload_array
 from tokenmill.parallel.collectives import Group, broadcast
 
-__all__ = ["LogitsRow", "sample_drafts", "sample_rows"]
-
 _UNITS = float(1 << 52)
 """The integer that represents a probability of one."""
 

@@ -7,8 +7,6 @@ parallel rank.
 
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["MAX_GATHERED_KEYS", "MAX_SAMPLED_LOGITS", "pass_tokens", "state_bytes", "step_bytes"]
-
 MAX_GATHERED_KEYS = 1 << 15
 """Maximum number of keys that prefill chunks gather at once, unless one sequence has more."""
 MAX_SAMPLED_LOGITS = 1 << 23

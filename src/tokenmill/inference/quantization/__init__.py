@@ -1,3 +1,1 @@
 """Weight quantization, either while a model loads (``quantised``) or by the GPTQ job (``gptq``)."""
-
-__all__: list[str] = []

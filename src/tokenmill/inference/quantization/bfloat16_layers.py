@@ -8,8 +8,6 @@ weights are not registered as parameters, because the engine would cast those to
 from torch import Tensor, nn
 from torch.nn import functional
 
-__all__: list[str] = []
-
 
 class Bfloat16Linear(nn.Module):
     """Linear layer with a weight [N, K]."""

@@ -22,7 +22,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_ITEMS, SMOKE_SEQ_LEN
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import task_engine, threads
+from tokenmill.inference.engine import task_engine
 from tokenmill.inference.loading import lone_world
 from tokenmill.inference.quantization.quantised import linear_layers
 from tokenmill.inference.stored_weights import checkpoint_tensors, load_part
@@ -36,14 +36,13 @@ from tokenmill.models.origins import check_model_inputs, config_at, naming_job
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
+from tokenmill.parallel.devices import threads
 from tokenmill.parallel.parts import Chunk
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.run_folder.files.checkpoint_index import ORIGIN_KEY
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
-
-__all__ = ["GptqConfig", "run"]
 
 SCALES = "gptq."
 """Prefix of the tensor names of the scales in a checkpoint. The weight's name follows it."""

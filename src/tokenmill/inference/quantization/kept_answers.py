@@ -8,13 +8,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from tokenmill.errors import TokenmillError
-from tokenmill.inference.engine import EngineConfig
+from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.generation.decoding import Prompt, StoppingCriteria
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.loading import load_model
 from tokenmill.models.tuning import Tuning
-
-__all__: list[str] = []
 
 _KEYS = ("prompt_ids", "before", "after")
 """The keys that an example needs for the check.

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from tokenmill.kernels.cpu.memory import release_freed_memory
+from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.kernels.cpu.panel_products import (
     INT6,
     as_packed,
@@ -24,8 +24,6 @@ from tokenmill.models.config_checks import check_quantisable
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear, leave
-
-__all__ = ["QuantisedEmbedding", "QuantisedLinear", "check_quantisable", "kept_bytes", "quantise_layers"]
 
 
 class QuantisedLinear(nn.Module):

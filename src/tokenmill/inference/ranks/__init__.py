@@ -3,5 +3,3 @@
 ``model_ranks`` is the entry point: the calling process becomes rank 0, and starts the other ranks with
 ``rank_processes``. ``lockstep`` then repeats rank 0's batcher calls on all of them.
 """
-
-__all__: list[str] = []

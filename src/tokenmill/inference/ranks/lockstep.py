@@ -20,13 +20,12 @@ import numpy.typing as npt
 
 from tokenmill.errors import GangError
 from tokenmill.inference.engine import Engine
-from tokenmill.inference.generation.batching import Batcher, Draft, SequenceState, TextRequest
+from tokenmill.inference.generation.batching import Batcher, Draft
 from tokenmill.inference.generation.detokenise import StopStrings
+from tokenmill.inference.generation.sequences import SequenceState, TextRequest
 from tokenmill.inference.loading import LoadedModel
 from tokenmill.inference.ranks.rank_processes import LeaderLink, RankProcesses
 from tokenmill.inference.speculative.throttle import Clock
-
-__all__ = ["LeadingBatcher", "follow", "naming_lost_rank"]
 
 T = TypeVar("T")
 _Mask = npt.NDArray[np.bool_] | None

@@ -34,8 +34,6 @@ from tokenmill.parallel.collectives import FileStore, Store, World, barrier
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.rendezvous import store_file
 
-__all__ = ["ModelLoader", "ModelRanks", "open_ranks"]
-
 ModelLoader = Callable[[EngineConfig, World | None], tuple[LoadedModel, Draft | None]]
 """A function that loads a rank's shard of a model, and the draft for speculative decoding.
 

@@ -26,8 +26,6 @@ from typing import Any
 from tokenmill.base.child_python import same_path_command
 from tokenmill.errors import GangError, TokenmillError
 
-__all__ = ["LeaderLink", "RankProcesses"]
-
 _EXIT_SECONDS = 30.0
 """Time that a rank gets to exit by itself after its last message, before it is killed."""
 

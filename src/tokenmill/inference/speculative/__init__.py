@@ -5,5 +5,3 @@ model's own layers in ``mtp``. ``speculation`` verifies the proposals. ``throttl
 is slower than plain decoding, and ``catching_up`` fills a draft's KV cache after a pause.
 ``medusa_training`` is the job that trains Medusa heads.
 """
-
-__all__: list[str] = []

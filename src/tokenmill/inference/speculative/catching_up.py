@@ -14,8 +14,6 @@ import torch
 from tokenmill.inference.generation.paged_model import PagedModel, SequenceInput, SequenceOutput
 from tokenmill.inference.generation.pages import PAGE_SIZE
 
-__all__: list[str] = []
-
 _MAX_PASS_TOKENS = 2048
 """Limit on the tokens of one pass, since the tokens that a whole batch has missed may not fit into memory."""
 

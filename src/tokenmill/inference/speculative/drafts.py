@@ -36,8 +36,6 @@ from tokenmill.kernels.packed_products import KINDS
 from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, Checkpoint, open_folder
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["load_draft"]
-
 NGRAM = "ngram"
 """The value of ``--draft`` that selects n-gram lookup, which needs no model."""
 MTP = "mtp"

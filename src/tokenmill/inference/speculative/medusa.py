@@ -16,14 +16,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from tokenmill.errors import ConfigError
-from tokenmill.inference.engine import Engine, threads
+from tokenmill.inference.engine import Engine
 from tokenmill.inference.generation.batching import ScheduledSequence
 from tokenmill.inference.generation.cpu_decoder import cpu_decoder
 from tokenmill.inference.generation.paged_cache import PageMemory
 from tokenmill.inference.speculative.speculation import DraftTokens
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
-
-__all__: list[str] = []
+from tokenmill.parallel.devices import threads
 
 PREFIX = "heads."
 """Prefix of the heads' tensors in a checkpoint."""

@@ -21,18 +21,17 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, checker
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_STEPS, SMOKE_SEQ_LEN
 from tokenmill.inference.configs import EngineConfig
-from tokenmill.inference.engine import Engine, task_engine, threads
+from tokenmill.inference.engine import Engine, task_engine
 from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.tensor_files import Box, State
 from tokenmill.models.origins import check_model_inputs
+from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
-
-__all__ = ["MedusaConfig", "run"]
 
 _LOSS_DECAY = 0.8
 """Weight of a head's loss relative to the previous head's."""

@@ -46,8 +46,6 @@ from tokenmill.models.huggingface.convert import HfModel
 from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.mtp_weights import read_folder_mtp, with_mtp
 
-__all__: list[str] = []
-
 
 class _Proposal(NamedTuple):
     """A sequence's length at its last draft, and the number of draft tokens that it got."""

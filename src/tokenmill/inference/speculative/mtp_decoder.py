@@ -26,8 +26,6 @@ from tokenmill.models.mtp import MTPLayer
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.parts import Chunk
 
-__all__: list[str] = []
-
 
 class MtpInput(nn.Module):
     """The part of an MTP layer before its block, which takes the place of the decoder's embedding.

@@ -23,17 +23,6 @@ import numpy as np
 
 from tokenmill.inference.generation.sampling import Array, draw, greedy_token, uniform
 
-__all__ = [
-    "TYPICAL_DELTA",
-    "TYPICAL_EPSILON",
-    "Choose",
-    "DraftSample",
-    "DraftTokens",
-    "SeededSampler",
-    "greedy_tokens",
-    "new_tokens",
-]
-
 TYPICAL_EPSILON = 0.09
 TYPICAL_DELTA = 0.3
 """Constants of typical acceptance, as in Medusa's reference code."""

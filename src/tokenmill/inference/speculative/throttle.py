@@ -18,8 +18,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Literal, NamedTuple
 
-__all__: list[str] = []
-
 Clock = Callable[[], float] | Literal["auto"] | None
 """The option ``clock`` of ``Batcher``: a function that returns seconds, "auto", or None for no pauses."""
 

@@ -3,5 +3,3 @@
 Training and the inference engine run that check to compare their fast paths with plain mode, in which all
 fast paths are off.
 """
-
-__all__: list[str] = []

@@ -15,8 +15,6 @@ from tokenmill.kernels.checking.fast_paths import FAST_PATHS, in_plain_mode
 from tokenmill.kernels.checking.search import find_suspect
 from tokenmill.kernels.checking.verdicts import CheckVerdict, read_verdicts, write_verdict
 
-__all__: list[str] = []
-
 _MAX_CHARACTERS = 300  # of an error's text that a description quotes
 _CONFIGURED_PASS = 2  # number of the pass that runs as configured; later passes follow only after a mismatch
 _LIBRARY_ERROR = re.compile(r"(?i:cuda|hip)\b.*\bout of memory|_STATUS_ALLOC_FAILED|Failed to CUDA \w*alloc")

@@ -25,8 +25,6 @@ from typing import Literal, get_args
 
 import torch
 
-__all__: list[str] = []
-
 FastPath = Literal[
     "norm", "rope", "swiglu", "cross_entropy", "attention", "attention_merge", "paged_attention",
     "grouped_mm", "convolution", "ssd", "quantized_matmul", "fp8_cast", "fla", "flash_library",

@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, is_off, off_now, turned_off
 
-__all__: list[str] = []
-
 _CLEARED_SHARE = 0.75
 """Fraction of the original mismatch that a pass must stay below to count as agreeing.
 

@@ -8,8 +8,6 @@ import math
 
 import torch
 
-__all__: list[str] = []
-
 _SUM_FACTOR = 256
 """Allowance, in epsilons, for the order of long sums in float32 and wider dtypes.
 

@@ -25,8 +25,6 @@ from tokenmill import storage
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, FastPath, in_plain_mode, off_now
 from tokenmill.kernels.libraries.checks import is_assumed_passed
 
-__all__: list[str] = []
-
 _LIBRARIES = ("triton", "fla-core", "flash-attn-3", "flash-attn-4", "torchao")
 _PACKAGES = ("kernels", "parallel", "models", "inference", "training", "alignment")
 """The packages whose source is hashed into the key, because the passes of a check run their code."""

@@ -9,5 +9,3 @@ The modules by purpose, where an arrow means "uses" and only the main uses are s
     its steps besides matmuls   attention_code, row_code, recurrent_code ─▶ step_code ─▶ machine_code
     malloc settings             memory
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill.base.extras import optional
 from tokenmill.base.internals import require_internal
 
-__all__: list[str] = []
-
 _PURPOSE = "multithreaded matmuls on a CPU"
 types = optional("numba.core.types", _PURPOSE)
 ir = optional("llvmlite.ir", _PURPOSE)

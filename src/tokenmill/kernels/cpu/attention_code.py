@@ -29,8 +29,6 @@ from dataclasses import dataclass
 from tokenmill.kernels.cpu.machine_code import LANES
 from tokenmill.kernels.cpu.step_code import StepCode, Value
 
-__all__: list[str] = []
-
 SEGMENT_KEYS = 256
 _BLOCK_KEYS = 16
 """Number of keys whose values stay in the L1 cache while all heads sum them.

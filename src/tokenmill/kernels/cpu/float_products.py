@@ -34,8 +34,6 @@ from tokenmill.kernels.cpu.machine_code import (
 )
 from tokenmill.kernels.cpu.product_code import OPERANDS
 
-__all__: list[str] = []
-
 UNIT_ROWS = 6
 """Number of weight rows in a tile. A tile is one unit of work."""
 _GROUP_TOKENS = {8: 2, 16: 4}

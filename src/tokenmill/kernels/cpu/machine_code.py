@@ -23,23 +23,6 @@ from tokenmill.base.internals import require_internal
 from tokenmill.base.jit.activity import COMPILING, report_activity
 from tokenmill.base.jit.model_cache import CacheEntry
 
-__all__ = [
-    "BYTE",
-    "FLOAT",
-    "FLOATS",
-    "INT",
-    "INTS",
-    "LANES",
-    "LONG",
-    "WORD",
-    "Code",
-    "Processor",
-    "assembly",
-    "compile_function",
-    "host",
-    "vector",
-]
-
 _PURPOSE = "decoding on a CPU"
 _ir = optional("llvmlite.ir", _PURPOSE)
 _llvm = optional("llvmlite.binding", _PURPOSE)

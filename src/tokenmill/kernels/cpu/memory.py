@@ -3,10 +3,6 @@
 import ctypes
 import sys
 
-from tokenmill.base.jit.memory import release_freed_memory
-
-__all__ = ["keep_freed_memory", "release_freed_memory"]
-
 # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD of malloc.h
 _TRIM_THRESHOLD = -1
 _MMAP_THRESHOLD = -3

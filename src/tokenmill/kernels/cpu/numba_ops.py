@@ -13,8 +13,6 @@ import numpy.typing as npt
 
 from tokenmill.base.jit import compiled_lean, compiled_numeric
 
-__all__: list[str] = []
-
 Floats = npt.NDArray[np.float32]
 Doubles = npt.NDArray[np.float64]
 Places = npt.NDArray[np.int64]

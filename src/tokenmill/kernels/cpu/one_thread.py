@@ -14,8 +14,6 @@ from torch import Tensor
 from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.checking.fast_paths import is_on
 
-__all__ = ["numba_kernels", "rows_of"]
-
 MIN_TRAINING_VALUES = 1 << 15
 """Minimum number of activation values for which training uses the Numba kernels.
 

@@ -13,8 +13,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_numeric
 from tokenmill.kernels.cpu.numba_ops import exp_of_negative
 
-__all__: list[str] = []
-
 Floats = npt.NDArray[np.float32]
 Places = npt.NDArray[np.int64]
 Pair = tuple[Floats, Floats]

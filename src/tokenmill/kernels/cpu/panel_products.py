@@ -21,9 +21,8 @@ from torch.nn import functional
 from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.checking.fast_paths import is_off
 from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight, QuantisedRows, interleave
-from tokenmill.kernels.packed_products import BLOCK, NF4, PackedWeight
-
-__all__ = ["as_packed", "as_panels", "has_panel_kernels", "panel_product"]
+from tokenmill.kernels.packed_products import NF4, PackedWeight
+from tokenmill.kernels.sizes import BLOCK
 
 _FORMATS = {
     "int8": BlockFormat(bits=8, span=BLOCK, scale_bytes=4, zero=128),

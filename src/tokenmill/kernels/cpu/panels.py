@@ -23,8 +23,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["BLOCK_COLUMNS", "PANEL_ROWS", "BlockFormat", "PanelWeight", "QuantisedRows", "interleave"]
-
 PANEL_ROWS = 16
 BLOCK_COLUMNS = 32
 Array = npt.NDArray[Any]

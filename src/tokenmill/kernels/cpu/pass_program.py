@@ -35,8 +35,6 @@ from tokenmill.kernels.cpu.product_code import ProductKernel, product_kernel
 from tokenmill.kernels.cpu.step_code import STEP, TOKEN_FIELDS, step_kernel
 from tokenmill.kernels.packed_products import PackedWeight
 
-__all__: list[str] = []
-
 # The kinds of step, which determine how a step is split into parts.
 _PRODUCT, _ROUND, _INTEGER_PRODUCT, _ROWS, _ATTEND, _MERGE, _CONVOLVE, _SCAN = range(8)
 # Indices of the two counters that the threads share.

@@ -41,8 +41,6 @@ from tokenmill.kernels.cpu.machine_code import (
 )
 from tokenmill.kernels.cpu.panels import BLOCK_COLUMNS, PANEL_ROWS, BlockFormat
 
-__all__ = ["OPERANDS", "ProductKernel", "product_kernel", "product_source"]
-
 OPERANDS = ("weight", "size", "width", "inputs", "stride", "outputs", "added", "added_stride")
 """Names of the int64 operands in the record whose address a kernel takes.
 

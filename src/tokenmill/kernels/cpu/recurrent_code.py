@@ -15,8 +15,6 @@ import functools
 
 from tokenmill.kernels.cpu.step_code import StepCode, Value
 
-__all__: list[str] = []
-
 UNIT_CHANNELS = 64  # channels per unit of work of the convolution
 
 

@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping
 from tokenmill.kernels.cpu.machine_code import LANES
 from tokenmill.kernels.cpu.step_code import StepCode, Value
 
-__all__: list[str] = []
-
 _ERFC_SLOPE = 0.3275911
 _ERFC_SERIES = (0.0, 0.254829592, -0.284496736, 1.421413741, -1.453152027, 1.061405429)
 """Coefficients of an approximation of erfc, with an error below 1.5e-7.

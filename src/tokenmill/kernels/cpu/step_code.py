@@ -21,8 +21,6 @@ from tokenmill.kernels.cpu import machine_code
 from tokenmill.kernels.cpu.machine_code import FLOAT, INT, LANES, LONG, WORD, Code, Processor, vector
 from tokenmill.kernels.cpu.product_code import OPERANDS
 
-__all__: list[str] = []
-
 _INTEGERS = (
     *OPERANDS,
     *("operation", "code", "kind", "row_bytes", "tokens"),

@@ -20,8 +20,6 @@ from tokenmill.kernels.cpu.row_code import normal_cdf
 from tokenmill.kernels.cpu.step_code import StepCode, Value
 from tokenmill.kernels.sizes import CPU_QUERY_TILE as TILE
 
-__all__: list[str] = []
-
 _TILE_BYTES = 4 * TILE
 _MAX_ARRAYS = 7  # the backward pass has four inputs and three gradients
 _MIN_EXPONENT = -40.0  # smaller weights become zero: masked keys must not count, and subnormals are slow

@@ -21,8 +21,6 @@ from tokenmill.kernels.cpu.one_thread import MIN_TRAINING_VALUES
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.sizes import CPU_QUERY_TILE
 
-__all__: list[str] = []
-
 MAX_SEQ_LEN = 512
 """Longest sequence for the attention kernel, whose copies of a head must fit in the cache."""
 _HEAD_DIMS = (16, 32, 48, 64, 80, 96, 112, 128)

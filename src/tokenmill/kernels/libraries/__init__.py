@@ -1,3 +1,1 @@
 """Kernels from other libraries, each used only after a self-check on the job's GPU."""
-
-__all__: list[str] = []

@@ -31,8 +31,6 @@ from tokenmill.kernels.libraries.attention_operators import (
 )
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__: list[str] = []
-
 AttentionKernel = Literal["flash", "efficient"]
 AttentionResult = Literal["output", "gradients", "lse", "gradients_from_lse"]
 """The result that a caller needs.

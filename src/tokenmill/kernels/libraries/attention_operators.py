@@ -15,8 +15,6 @@ from torch import Tensor
 from tokenmill.kernels.attention_masks import Mask, PackedSequences, SlidingWindow
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads
 
-__all__: list[str] = []
-
 _LOWER_RIGHT = 2
 """``CausalVariant.LOWER_RIGHT``, as the memory-efficient kernel takes it."""
 

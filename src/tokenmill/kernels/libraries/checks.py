@@ -20,8 +20,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-__all__ = ["TOLERANCE", "LibraryCheck", "assume_passed", "measure_deviation", "passes"]
-
 TOLERANCE = 0.1
 """Default limit on the relative deviation of a kernel from its reference.
 

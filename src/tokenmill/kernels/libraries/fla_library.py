@@ -19,8 +19,6 @@ from tokenmill.kernels.checking.fast_paths import is_off, is_on
 from tokenmill.kernels.jit import triton_obstacle, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__: list[str] = []
-
 CHECK_LENGTH = 500
 """Sequence length of a self-check.
 

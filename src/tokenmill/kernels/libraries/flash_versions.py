@@ -17,8 +17,6 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.libraries.attention_forms import FLASH_FORMS, build_form_check, build_joint_check
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__ = ["flash_checks"]
-
 _MODULES = {"FA3": "flash_attn_interface", "FA4": "flash_attn.cute"}
 _VERSIONS = {9: ("FA3", "FA4"), 10: ("FA4",)}
 """The versions that torch accepts, by major compute capability, with the preferred one first."""

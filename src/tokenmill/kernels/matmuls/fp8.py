@@ -21,8 +21,6 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import Value, constexpr, divide_up, jit, tl, use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck
 
-__all__ = ["FP8_CHECK", "MULTIPLE", "Fp8Matmuls", "fp8_checks", "has_fp8"]
-
 MULTIPLE = 16
 """FP8 matmuls need both dims of a weight to be multiples of this number."""
 E4M3 = torch.float8_e4m3fn

@@ -15,8 +15,6 @@ from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import apply
 from tokenmill.kernels.libraries.checks import LibraryCheck, passes
 
-__all__ = ["add_matmul", "passes_wide_check", "wide_checks", "wide_linear"]
-
 
 def add_matmul(total: Tensor, left: Tensor, right: Tensor) -> None:
     """Add ``left @ right`` in place to ``total``, which may have a wider dtype than the operands."""

@@ -10,5 +10,3 @@ map, or as the ranks of a script, so many calls can share one SLURM job:
 ``slurm_ids`` gives each call its own ``SLURM_JOB_ID``. ``items`` gives the items of an ordinary map the
 environment that submitit's helpers expect.
 """
-
-__all__: list[str] = []

@@ -31,8 +31,6 @@ from tokenmill.mapping.submitit.items import TORCH_VARIABLES, keep_own_gpus
 from tokenmill.mapping.submitit.slurm_ids import show_own_ids
 from tokenmill.storage.sharing import make_private_file
 
-__all__: list[str] = []
-
 # Check that submitit still has the members that are overridden below. If one override were no longer called,
 # a call would requeue the SLURM job that it shares with other calls.
 for _name in ("_env", "_handle_signals", "_requeue", "_usr_sig"):

@@ -19,8 +19,6 @@ from tokenmill.mapping.records import Codec
 from tokenmill.mapping.signals import handling_signals
 from tokenmill.storage.names import PICKLES
 
-__all__: list[str] = []
-
 TORCH_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """``TorchDistributedEnvironment.export`` sets these, and raises an error if one is set already."""
 _ID_REUSE_SECONDS = 1e-4

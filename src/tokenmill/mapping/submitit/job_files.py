@@ -16,8 +16,6 @@ from pathlib import Path
 
 from submitit.core.utils import JobPaths
 
-__all__: list[str] = []
-
 FINAL_STATES = ("COMPLETED", "FAILED", "TIMEOUT", "CANCELLED")
 CANCEL = "cancel"
 TIMEOUT = "timeout"

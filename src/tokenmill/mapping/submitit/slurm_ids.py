@@ -17,8 +17,6 @@ from pathlib import Path
 
 from tokenmill.base.environment import set_variables, unset_variables, variable, variables
 
-__all__: list[str] = []
-
 _FIRST_ID = 3 * 10**9
 _NUM_IDS = 10**9
 _WRAPPER_FOLDER = "srun_wrapper"

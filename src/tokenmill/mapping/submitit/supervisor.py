@@ -23,8 +23,6 @@ from tokenmill.mapping.submitit import call
 from tokenmill.mapping.submitit.call import NOTICE, AttemptPaths, CallSettings
 from tokenmill.mapping.submitit.job_files import FINAL_STATES, TIMEOUT, JobFiles, list_calls
 
-__all__: list[str] = []
-
 _MIN_POLL_SECONDS = 0.01
 _MAX_POLL_SECONDS = 1.0
 # A notice counts as a timeout from this long before it is due, as in submitit. SLURM's clock also counts the

@@ -8,5 +8,3 @@
 Only ``tensor_files`` and ``views`` import torch, so planning and status commands can read an index without
 it.
 """
-
-__all__: list[str] = []

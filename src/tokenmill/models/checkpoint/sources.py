@@ -19,8 +19,6 @@ from tokenmill.errors import IdentityError, InputError, TokenmillError
 from tokenmill.executors.references.model_names import download_hub_file
 from tokenmill.storage.confinement import check_url
 
-__all__: list[str] = []
-
 STAMPS_NAME = "sources.json"
 
 

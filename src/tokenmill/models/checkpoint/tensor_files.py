@@ -55,21 +55,7 @@ from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.storage.confinement import check_url
 
-__all__ = [
-    "FORMAT_VERSION",
-    "INDEX_NAME",
-    "Box",
-    "Checkpoint",
-    "Shape",
-    "State",
-    "list_steps",
-    "open_folder",
-    "open_pieces",
-    "remove",
-    "step_folder",
-    "write_index",
-    "write_shard",
-]
+__all__ = ["INDEX_NAME", "State", "list_steps", "step_folder"]
 
 Shape = tuple[int, ...]
 

@@ -12,8 +12,6 @@ from torch import Tensor
 from tokenmill.errors import FormatError
 from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape, State
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class ComputedTensor:

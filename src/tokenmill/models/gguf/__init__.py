@@ -3,5 +3,3 @@
 ``file`` parses a file. ``config`` and ``table`` map its architecture, metadata and tensor names to
 tokenmill's. ``reader`` imports a model with their help, and ``writer`` exports one.
 """
-
-__all__: list[str] = []

@@ -19,8 +19,6 @@ import numpy.typing as npt
 
 from tokenmill.kernels.cpu.panels import PANEL_ROWS, BlockFormat, PanelWeight, QuantisedRows, interleave
 
-__all__ = ["BLOCK_FORMATS", "block_panels"]
-
 Bytes = npt.NDArray[Any]
 Parts = tuple[Bytes, Bytes, Bytes | None]
 """Quantized blocks, split into the codes, the bytes of scale and low, and the factors.

@@ -24,8 +24,6 @@ from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 FACTORS = "rope_freqs.weight"
 """Name of the tensor that holds a divisor for each RoPE frequency."""
 LONGROPE_FACTORS = ("rope_factors_short.weight", "rope_factors_long.weight")

@@ -22,8 +22,6 @@ import numpy.typing as npt
 from tokenmill.errors import FormatError, MissingExtraError
 from tokenmill.storage.git_lfs import refuse_pointer_file
 
-__all__ = ["GgufFile", "parts_of"]
-
 _MAGIC = b"GGUF"
 _VERSIONS = (2, 3)
 _STRUCT_CODES = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}

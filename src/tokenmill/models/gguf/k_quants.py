@@ -12,8 +12,6 @@ import torch
 
 from tokenmill.errors import ConfigError, FormatError
 
-__all__: list[str] = []
-
 K_QUANTS = ("q6_k", "q5_k_m", "q4_k_m", "q3_k_m")
 _PROGRAM = "llama-quantize"
 _MAX_SHOWN_LINES = 3

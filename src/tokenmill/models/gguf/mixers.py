@@ -11,8 +11,6 @@ from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _Metadata: TypeAlias = Any
 """A ``gguf.config.Metadata``. Importing that class here would create an import cycle."""
 

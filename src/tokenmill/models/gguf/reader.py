@@ -32,8 +32,6 @@ from tokenmill.models.gguf.table import ARCHITECTURES, from_file, in_head_order,
 from tokenmill.models.huggingface.convert import assemble_parameters, check_names, shapes_of
 from tokenmill.models.huggingface.weight_files import LocalCopies
 
-__all__ = ["GgufModel"]
-
 _log = logging.getLogger("tokenmill.models")
 
 _KV_HALVES = ("attn_k_b", "attn_v_b")

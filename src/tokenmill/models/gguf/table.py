@@ -20,8 +20,6 @@ from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.parameter_shapes import block_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["Architecture", "tensor_table"]
-
 # The two orders of a head's dims: RoPE pairs dim i with i + rope_dim / 2, or dim 2i with 2i + 1.
 _HALVES = Family(architecture="")
 _PAIRS = Family(architecture="", rotates_neighbours=True)

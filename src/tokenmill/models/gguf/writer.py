@@ -35,8 +35,6 @@ from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.rope import rotary_frequencies, rotary_magnitude
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["PACKED", "choose_architecture", "write_gguf"]
-
 PACKED = ("q8_0", "q5_0", "q4_1", "q4_0")
 """The block formats that ``write_gguf`` can quantise to, with 8.5, 5.5, 5 and 4.5 bits per weight."""
 _FORMATS = {

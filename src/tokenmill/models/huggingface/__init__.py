@@ -5,5 +5,3 @@ translate ``config.json``. The modules ``tensor_names``, ``weight_files``, ``qua
 handle the weights. ``mtp_layouts`` names the blocks for multi-token prediction, and ``carried_export``
 returns them and the encoders to an export.
 """
-
-__all__: list[str] = []

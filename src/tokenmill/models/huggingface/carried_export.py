@@ -47,8 +47,6 @@ from tokenmill.models.huggingface.weight_files import WeightSource
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.published_files import ExportedTensors
 
-__all__: list[str] = []
-
 _DTYPE_KEYS = ("dtype", "torch_dtype")
 
 

@@ -60,19 +60,6 @@ from tokenmill.models.whole.published_files import ExportedTensors, code_files, 
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.run_folder.files.checkpoint_index import State
 
-__all__ = [
-    "CONFIG_NAME",
-    "MULTIMODAL_KEY",
-    "HfModel",
-    "assemble_parameters",
-    "check_names",
-    "exact_names_of",
-    "fold_mup_factors",
-    "hf_files",
-    "join_parameters",
-    "shapes_of",
-]
-
 _log = logging.getLogger("tokenmill.models")
 
 CONFIG_NAME = "config.json"

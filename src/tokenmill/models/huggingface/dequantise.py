@@ -22,8 +22,6 @@ from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.weight_files import WeightSource
 from tokenmill.models.stored import QuantizationMethod, check_quantization_method
 
-__all__: list[str] = []
-
 Parts = Mapping[str, Tensor]
 """The tensors that make up one quantised weight, by the suffix of their names."""
 Options = Mapping[str, Any]

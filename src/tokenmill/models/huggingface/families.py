@@ -43,8 +43,6 @@ from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.layers.protocol import load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["read_config", "tensor_table", "without_training", "write_config"]
-
 THROUGH_TRANSFORMERS = "let transformers run the model: add #implementation=transformers to its path or name"
 """The fix that errors suggest for a model that tokenmill does not implement."""
 _MAMBA_NEUTRAL = {"hidden_act": "silu", "use_bias": False, "use_conv_bias": True}

@@ -9,22 +9,6 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Literal
 
-__all__ = [
-    "ATTENTION_MODULES",
-    "BIAS_KEYS",
-    "EXPERT_MODULES",
-    "FUSED_MLP_MODULES",
-    "HEAD_NORM_MODULES",
-    "LLAMA_ENDS",
-    "LLAMA_MODULES",
-    "MLP_MODULES",
-    "NORM_MODULES",
-    "SIZES",
-    "ExpertNames",
-    "Family",
-    "Names",
-]
-
 Names = Mapping[str, tuple[str, ...]]
 """A mapping from one name to a tuple of names, such as from an HF module to tokenmill's modules."""
 

@@ -12,8 +12,6 @@ from tokenmill.models.huggingface.family import (
     Family,
 )
 
-__all__: list[str] = []
-
 _LATENT = {
     "self_attn.q_proj": ("attention.query",),
     "self_attn.q_a_proj": ("attention.query_down",),

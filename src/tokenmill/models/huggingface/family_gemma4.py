@@ -14,8 +14,6 @@ from tokenmill.models.huggingface.family import (
     Family,
 )
 
-__all__ = ["GEMMA4", "GEMMA4_UNIFIED"]
-
 GEMMA4 = Family(
     architecture="Gemma4ForCausalLM",
     modules={

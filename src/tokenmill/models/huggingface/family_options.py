@@ -18,8 +18,6 @@ from tokenmill.models.huggingface.router_losses import read_router_losses
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _ROPE_KEYS = frozenset(
     (
         "rope_type",

@@ -11,8 +11,6 @@ from tokenmill.models.huggingface.family import (
     Family,
 )
 
-__all__ = ["QWEN3_5", "QWEN3_5_MOE"]
-
 QWEN3_5 = Family(
     architecture="Qwen3_5ForCausalLM",
     modules={

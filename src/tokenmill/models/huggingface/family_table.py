@@ -27,8 +27,6 @@ from tokenmill.models.huggingface.family_deepseek import DEEPSEEK_V3, GLM4_MOE, 
 from tokenmill.models.huggingface.family_gemma4 import GEMMA4, GEMMA4_UNIFIED
 from tokenmill.models.huggingface.family_qwen3_5 import QWEN3_5, QWEN3_5_MOE
 
-__all__: list[str] = []
-
 _GEMMA2_MODULES = {
     **ATTENTION_MODULES,
     **MLP_MODULES,

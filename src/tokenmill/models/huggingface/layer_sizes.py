@@ -19,8 +19,6 @@ from tokenmill.models.huggingface.family import Family
 from tokenmill.models.huggingface.family_options import read_layers
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["read_layer_sizes", "write_layer_sizes"]
-
 _SIZES = {"head_dim": "full_head_dim", "num_key_value_heads": "full_num_kv_heads"}
 """The ``TransformerConfig`` field for each key that may differ in full-attention blocks."""
 

@@ -24,8 +24,6 @@ from tokenmill.models.huggingface.tensor_names import TensorPart, block_table
 from tokenmill.models.parameter_shapes import mtp_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 TABLE_COPIES = {"embed_tokens.weight": "embed.weight", "shared_head.head.weight": "head.weight"}
 """The parameter that each copy in an MTP block of DeepSeek's layout repeats, by its name within the block."""
 COUNT_KEYS = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_layers")

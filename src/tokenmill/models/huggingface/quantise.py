@@ -22,8 +22,6 @@ from tokenmill.errors import FormatError
 from tokenmill.kernels.packed_products import NF4, nf4_places
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["Gptq", "Nf4", "QuantisedFormat", "check_packable", "check_words", "is_packed"]
-
 _BLOCK = 64
 """Number of NF4 values that share a scale."""
 _SCALE_BLOCK = 256

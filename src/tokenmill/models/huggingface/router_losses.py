@@ -20,8 +20,6 @@ from typing import Any
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _LOSS_KEY = re.compile(r"(^|_)(aux|balance|balancing|z)_loss|^moe_loss_weight$")
 """Matches the config keys that hold the weight of a router loss, such as ``router_aux_loss_coef``."""
 _EXPERTS_KEY = re.compile(r"(num|n|moe_num)(_local|_routed)?_experts")

@@ -15,8 +15,6 @@ from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__ = ["TensorPart", "row_order"]
-
 _MAMBA = {
     "norm.weight": ("mamba_norm.weight",),
     "mixer.in_proj.weight": tuple(f"mamba.{name}.weight" for name in ("z", "x", "b", "c", "dt")),

@@ -15,8 +15,6 @@ from tokenmill.errors import FormatError
 from tokenmill.models.huggingface.family import SIZES, Family
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _MAX_SIZE = 2**31 - 1
 MAX_LAYERS = 4096
 """The maximum number of blocks. A larger count means a damaged file, and could take hours to build."""

@@ -29,7 +29,6 @@ if TYPE_CHECKING:  # plans read configs through this module, and do not import t
 
     from tokenmill.models.huggingface.weight_files import WeightSource
 
-__all__ = ["decoder_config", "is_left_out", "multimodal_name", "text_only_name"]
 
 _SSM_KEYS = {
     # For each key of ``ssm_cfg``, the corresponding key of transformers and its default.

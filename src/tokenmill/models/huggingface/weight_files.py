@@ -24,8 +24,6 @@ from tokenmill.executors.references.model_names import download_hub_file
 from tokenmill.storage.git_lfs import refuse_pointer_file
 from tokenmill.storage.model_files import LAYOUTS, read_weight_map
 
-__all__ = ["LocalCopies"]
-
 _FETCH_AGAIN = (
     "copy the file again, or if its download was interrupted: hf download OWNER/NAME --force-download"
 )

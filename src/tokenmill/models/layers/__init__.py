@@ -12,5 +12,3 @@ same names in ``models``.
 These modules need torch: ``custom`` builds and calls custom layers, ``measure`` estimates their default
 costs, and ``trial`` and ``block_trial`` check them for mistakes.
 """
-
-__all__: list[str] = []

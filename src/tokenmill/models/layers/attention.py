@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from tokenmill.parallel.layout import Layout
 
-__all__ = ["AttentionMixer", "LatentMixer"]
 
 _RING_SLOWDOWN = 1.5  # ring attention runs FlashAttention instead of cuDNN, and merges its parts
 _NARROW_HEAD_DIM = 64

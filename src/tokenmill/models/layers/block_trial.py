@@ -22,8 +22,6 @@ from tokenmill.models.layers.protocol import Layer, Mixer
 from tokenmill.models.layers.trial_checks import refusing_random_numbers
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 SHORT_LENGTH = 12
 """The sequence length of most checks."""
 WHOLE_MODEL_FIX = "write a whole custom model, as docs/reference/custom-models.md shows"

@@ -25,8 +25,6 @@ from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import Shape
 from tokenmill.run_folder.files.checkpoint_index import STORED_DTYPES
 
-__all__: list[str] = []
-
 
 def instantiate(kind: Layer, config: TransformerConfig, layer: int, layout: Layout) -> nn.Module:
     """Build a custom layer's module, with initialisers and a ``forward`` that checks its result.

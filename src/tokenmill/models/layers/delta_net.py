@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from tokenmill.parallel.layout import Layout
 
-__all__ = ["DeltaNetConfig", "delta_net_parts"]
 
 EXACT_IN_DELTA_NET = ("a_log", "dt_bias")
 """Parameters that stay in at least float32."""

@@ -11,8 +11,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.models.layers.protocol import Layer, load_with_torch
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _PREFIXES = ("attention_", "full_", "rope_")
 _OTHER_OPTIONS = (
     "latent",

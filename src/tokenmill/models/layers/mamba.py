@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from tokenmill.parallel.layout import Layout
 
-__all__ = ["MambaConfig"]
 
 EXACT_IN_MAMBA = ("a_log", "d", "dt_bias")
 """Parameters that stay in at least float32."""

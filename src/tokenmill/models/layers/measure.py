@@ -26,8 +26,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.layout import Layout
 
-__all__: list[str] = []
-
 _DispatchMode: Any = require_internal("torch.utils._python_dispatch.TorchDispatchMode", "custom layers")
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 """The dtype to measure in, by its bytes per value."""

@@ -27,15 +27,6 @@ from tokenmill.models.layers.protocol import FeedForward, Layer, Mixer, Norm
 from tokenmill.models.whole.kinds import OwnModule
 from tokenmill.run_folder.files.checkpoint_index import LAYER_CODE_KEY, State
 
-__all__ = [
-    "BASES",
-    "NamedLayer",
-    "build_layer",
-    "find_layer",
-    "layer_classes",
-    "layer_code",
-]
-
 BASES: Mapping[str, type[Layer]] = {
     "mixer": Mixer,
     "feed_forward": FeedForward,

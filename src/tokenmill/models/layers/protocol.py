@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from tokenmill.parallel.layout import Layout
 
-__all__ = ["FeedForward", "Layer", "Mixer", "Norm"]
 
 ModelConfig: TypeAlias = Any
 """A ``TransformerConfig``. Importing that class here would create an import cycle."""

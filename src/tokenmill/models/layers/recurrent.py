@@ -7,8 +7,6 @@ from abc import ABC, abstractmethod
 
 from tokenmill.models.layers.protocol import BuiltInMixer, ModelConfig
 
-__all__: list[str] = []
-
 
 class RecurrentMixer(BuiltInMixer, ABC):
     """A mixer whose state and whose costs per token do not depend on the length of a sequence."""

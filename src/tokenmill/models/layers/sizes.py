@@ -11,8 +11,6 @@ from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Shape
 
-__all__ = ["LocalMicrobatch", "ParameterShard", "SavedBytes", "gated_bytes", "norm_bytes"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class ParameterShard:

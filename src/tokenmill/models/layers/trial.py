@@ -32,8 +32,6 @@ from tokenmill.models.parameter_shapes import OUTSIDE_WIDTH
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.layout import Layout
 
-__all__ = ["try_layers"]
-
 MAX_TRIED_PARAMETERS = 1 << 27
 """The size of the largest layer that is run on real values.
 

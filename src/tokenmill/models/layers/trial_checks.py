@@ -17,8 +17,6 @@ from torch import Tensor, nn
 from tokenmill.errors import ConfigError
 from tokenmill.models.transformer_config import TransformerConfig
 
-__all__: list[str] = []
-
 _NARROW_WIDTHS = (64, 256, 1024)
 """The hidden sizes to try in turn. A layer's options, such as its head size, may rule out the first."""
 _NARROW_HEADS = 4

@@ -8,5 +8,3 @@ A whole model is a custom ``nn.Module`` (loaded by ``own``) or a model that the 
 causality, and ``trace`` measures its shapes, memory and FLOPs. ``kinds`` describes it in a config, without
 importing torch. ``encoders`` keeps the encoders of a multimodal model out of its weights.
 """
-
-__all__: list[str] = []

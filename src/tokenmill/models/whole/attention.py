@@ -14,8 +14,6 @@ from torch.nn import functional
 from tokenmill.kernels.attention import ScoreOptions
 from tokenmill.models.attention import Attend, KVCache
 
-__all__: list[str] = []
-
 
 class PassAttention:
     """Causal attention within each sequence of one forward pass, using the KV cache if there is one.

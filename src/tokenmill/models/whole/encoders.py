@@ -12,8 +12,6 @@ from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.tensors import list_paths
 
-__all__: list[str] = []
-
 
 def split_encoders(config: TransformerConfig) -> tuple[TransformerConfig, set[str]]:
     """Return the config of a model without its encoders, and the names of the tensors that it then lacks.

@@ -25,7 +25,6 @@ from tokenmill.models.layers.sizes import ForwardCosts, LocalMicrobatch, Paramet
 if TYPE_CHECKING:
     from torch import nn
 
-__all__: list[str] = []
 
 REMOTE_PACKAGE = "transformers_modules"
 """The parent package of a model's remote code, named as in transformers."""

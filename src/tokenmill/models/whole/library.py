@@ -28,8 +28,6 @@ from tokenmill.config.allowed_code import is_allowed
 from tokenmill.errors import ConfigError, FormatError, MissingExtraError
 from tokenmill.models.whole.kinds import remote_module
 
-__all__: list[str] = []
-
 _HUB_KERNELS = "USE_HUB_KERNELS"
 _AUTO_CLASSES = ("AutoModelForCausalLM", "AutoModelForImageTextToText")
 

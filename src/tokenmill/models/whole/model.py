@@ -24,13 +24,13 @@ from torch.nn import functional
 
 from tokenmill.config.custom import blaming
 from tokenmill.errors import ConfigError
-from tokenmill.kernels.attention import soft_capped
-from tokenmill.models.attention import Attend, ForwardContext, KVCache, WithinDocuments, times
+from tokenmill.kernels.attention_tiled import soft_capped
+from tokenmill.models.attention import Attend, BlockWrapper, ForwardContext, KVCache, WithinDocuments, times
 from tokenmill.models.parameters import fill_buffers, initialise
 from tokenmill.models.recurrent import RecurrentState, StateCache
 from tokenmill.models.rope import RopeTables
 from tokenmill.models.stage_boundary import StageBoundary
-from tokenmill.models.transformer import BlockWrapper, Transformer
+from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.kinds import OwnModule, WholeKind, arguments_of
@@ -38,8 +38,6 @@ from tokenmill.models.whole.own import Constructed, build_on_cpu
 from tokenmill.models.whole.tensors import EMBED, HEAD, Bindings, blocks_of
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.parts import Chunk, vocabulary_part
-
-__all__: list[str] = []
 
 _BIAS_COLUMNS = 8
 """The extra columns that carry the head's bias through the fused losses.

@@ -22,8 +22,6 @@ from tokenmill.models.whole.kinds import OwnModule
 from tokenmill.models.whole.tensors import list_places
 from tokenmill.parallel.parts import Shape
 
-__all__: list[str] = []
-
 
 def build_on_meta(kind: OwnModule, config: TransformerConfig, seed: int = 0) -> nn.Module:
     """Build a module with its parameters on the meta device, and its buffers computed from ``seed``.

@@ -27,8 +27,6 @@ from tokenmill.models.whole.kinds import TransformersModel
 from tokenmill.models.whole.library import find_classes, import_transformers, keep_cpu_fallbacks
 from tokenmill.models.whole.tensors import list_places
 
-__all__: list[str] = []
-
 _IMPLEMENTATION = "tokenmill"
 _MAX_COMPUTED_VALUES = 1 << 24
 """The size limit of stored float buffers that transformers may compute while the model is built."""

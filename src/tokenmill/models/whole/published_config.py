@@ -41,8 +41,6 @@ from tokenmill.models.whole.stand_ins import (
 )
 from tokenmill.models.whole.trial import ModelTrial, are_close
 
-__all__: list[str] = []
-
 MAX_CODE_BYTES = 2_000_000
 """The size limit of a model's remote code, since each of its checkpoints holds a copy."""
 _ANOTHER_MODEL = (

@@ -28,8 +28,6 @@ from tokenmill.models.whole.library import find_classes
 from tokenmill.models.whole.published import build_published, change_config
 from tokenmill.models.whole.tensors import list_paths, root_of, stored_shape
 
-__all__: list[str] = []
-
 _MIN_OWN_GROUP_VALUES = 1 << 24
 """The size from which a tensor is exported alone. Smaller tensors are grouped by their block."""
 _log = logging.getLogger("tokenmill.models")

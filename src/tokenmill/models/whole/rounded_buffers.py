@@ -13,8 +13,6 @@ from tokenmill.models.whole.tensors import list_places
 from tokenmill.parallel.layout import Layout
 from tokenmill.run_folder.files.checkpoint_index import State
 
-__all__: list[str] = []
-
 
 def check_stored_buffers(state: State, remedy: str) -> None:
     """Run ``check_rounded_buffers`` on a checkpoint, unless it was trained with the rounded buffers."""

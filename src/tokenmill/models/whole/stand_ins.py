@@ -26,11 +26,10 @@ import torch
 from torch import Tensor, nn
 
 from tokenmill.base.internals import require_internal
-from tokenmill.kernels.attention import SlidingWindow, attention
+from tokenmill.kernels.attention import attention
+from tokenmill.kernels.attention_masks import SlidingWindow
 from tokenmill.models.whole.attention import PassAttention
 from tokenmill.models.whole.tensors import TensorPlace, cast_like_model, list_places
-
-__all__: list[str] = []
 
 MAX_REAL_VALUES = 1 << 25
 """The largest number of parameters for which all matrices get random values instead of stand-ins."""

@@ -24,8 +24,6 @@ from tokenmill.parallel.parts import DimSlice
 from tokenmill.parallel.tensor_parallel import ColumnLinear
 from tokenmill.run_folder.files.checkpoint_index import STORED_DTYPES
 
-__all__: list[str] = []
-
 EMBED = "embed.weight"
 HEAD = "head.weight"
 

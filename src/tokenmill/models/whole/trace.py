@@ -40,8 +40,6 @@ from tokenmill.models.whole.tensors import blocks_of
 from tokenmill.models.whole.trial import ModelTrial
 from tokenmill.parallel.layout import Layout
 
-__all__: list[str] = []
-
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
 _STRIDE = 256
 """The step between the traced sequence lengths. Recurrent layers pad to chunks that divide it."""

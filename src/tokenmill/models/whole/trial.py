@@ -49,8 +49,6 @@ from tokenmill.models.whole.stand_ins import (
 )
 from tokenmill.models.whole.tensors import blocks_of, name_tensors, root_of
 
-__all__: list[str] = []
-
 MAX_TRIAL_LEN = 512
 _MIN_TRIAL_LEN = 12
 _MAX_SHORT_LEN = 16

@@ -9,5 +9,3 @@ outbox    sends each event once to one target, even if several processes try
 relay     runs the other three in a driver's background, or once for ``tokenmill alerts --send``
 webhook   posts a message to a webhook
 """
-
-__all__: list[str] = []

@@ -28,8 +28,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting.units import duration, size
 
-__all__ = ["RunChecks"]
-
 MIN_FREE_BYTES = 500_000_000
 MIN_FREE_FILES = 1000
 _NUM_CHECKPOINTS = 2

@@ -8,8 +8,6 @@ from collections.abc import Callable
 from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.reporting.units import printable
 
-__all__ = ["EventLog", "Identity", "event_line", "identity_of"]
-
 Identity = tuple[str, str, str]
 """The kind, job and key of an event. It is equal for two reports of the same event."""
 

@@ -26,8 +26,6 @@ from tokenmill.run_folder.files.locks import AdvisoryLock
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.storage.retries import Backoff
 
-__all__ = ["Outbox"]
-
 MAX_MESSAGES = 12
 """Maximum number of messages within ``_RATE_SECONDS``. More would overwhelm chat servers and readers."""
 _RATE_SECONDS = 60.0

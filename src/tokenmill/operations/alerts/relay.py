@@ -21,7 +21,6 @@ from tokenmill.run_folder.files.events import Event, record_event
 if TYPE_CHECKING:
     from tokenmill.operations.alerts.outbox import Outbox
 
-__all__ = ["Relay"]
 
 _POLL_SECONDS = 2.0
 _STORE_POLL_SECONDS = 30.0

@@ -13,8 +13,6 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
 from tokenmill.errors import ConfigError
 from tokenmill.storage.network.transport import HttpRoute
 
-__all__: list[str] = []
-
 _MAX_REDIRECTS = 5
 _RETRY_STATUS = (408, 425, 429)
 """HTTP statuses that are retried, in addition to all 5xx statuses."""

@@ -8,5 +8,3 @@ bill      computes the bill from that accounting, or estimates it from the quote
 text      formats a bill for `tokenmill status` and the report
 planned   estimates the bill before a run starts
 """
-
-__all__: list[str] = []

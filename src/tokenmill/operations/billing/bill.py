@@ -19,8 +19,6 @@ from tokenmill.executors.sites.billing import GPU, STARTED_JSON, BilledHours, Qu
 from tokenmill.operations.billing.records import PAUSE_SECONDS, BilledSubmission, BillingRecords
 from tokenmill.operations.cost import Prices, UsageTracker, prices_of, total
 
-__all__: list[str] = []
-
 _Charges = list[tuple[str, BilledHours]]
 """Pairs of an account and the hours that are charged to it."""
 

@@ -12,8 +12,6 @@ from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.needs import JobNeeds
 
-__all__: list[str] = []
-
 _LOW_SHARE = 0.25
 """If tasks ask for at most this share of the allocated cores, the plan suggests a shared partition.
 

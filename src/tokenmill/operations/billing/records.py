@@ -19,8 +19,6 @@ from tokenmill.executors.waiting.submissions import STATUS_SECONDS, Submission, 
 from tokenmill.run_folder.reading import find_replaced_folders, folders_of
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__: list[str] = []
-
 PAUSE_SECONDS = 60.0
 """Minimum time between two queries of SLURM's accounting for a run."""
 _LAST_PAUSE_SECONDS = 5.0

@@ -6,8 +6,6 @@ from typing import Any
 from tokenmill.operations.tables import print_heading, print_table, print_wrapped
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _COLUMNS = {
     "billing_hours": "billing-hours",
     "cost": "billed cost",

@@ -6,5 +6,3 @@ superseded   results of jobs with earlier options or inputs, which may not be re
 objects      stored Python objects of earlier calls
 caches       the parts of the user's cache that can be computed again
 """
-
-__all__: list[str] = []

@@ -10,8 +10,6 @@ from tokenmill.base.jit.folders import user_cache
 from tokenmill.base.jit.model_cache import cache_folder
 from tokenmill.errors import StorageError
 
-__all__: list[str] = []
-
 
 def list_computed_caches() -> dict[str, Path]:
     """Return the cache folders that can be computed again, by a short name for their content."""

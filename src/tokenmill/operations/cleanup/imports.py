@@ -20,8 +20,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.listing.locations import is_local_input, list_input
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 
 def stat_imported_weights(run_url: str) -> dict[str, list[os.stat_result]]:
     """Return the ``lstat`` of the output files of each import job of a local run, by ``job.port``."""

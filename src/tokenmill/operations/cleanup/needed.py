@@ -32,8 +32,6 @@ from tokenmill.run_folder.reading import folders_of, list_job_folders, read_run
 from tokenmill.run_folder.republishing import list_publications
 from tokenmill.storage.names import RUN_JSON
 
-__all__: list[str] = []
-
 _READ_ERRORS = (TokenmillError, OSError, LookupError, TypeError, ValueError, AttributeError)
 """Errors that reading a run's missing or malformed records may raise."""
 

@@ -25,8 +25,6 @@ from tokenmill.storage.names import (
     RUN_JSON,
 )
 
-__all__: list[str] = []
-
 _OBJECT_NAME = re.compile(r"[\w-]+-[0-9a-f]+")
 _log = logging.getLogger(__name__)
 

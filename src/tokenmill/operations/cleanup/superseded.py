@@ -22,8 +22,6 @@ from tokenmill.run_folder.reading import find_earlier_calls, folders_of, list_jo
 from tokenmill.run_folder.starts import read_starts
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__: list[str] = []
-
 _CHECKPOINT_PATH = re.compile(
     rf"progress/(newest\.json|(kept/)?(step|best|merged)-[^/]+/(.+/)?{CHECKPOINT_FILE})"
 )

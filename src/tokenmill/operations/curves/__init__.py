@@ -6,5 +6,3 @@
 
 Trainers write only rows of numbers (``curve_files``). The titles and units are in ``labels``.
 """
-
-__all__: list[str] = []

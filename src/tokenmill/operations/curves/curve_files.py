@@ -32,17 +32,6 @@ from tokenmill import storage
 from tokenmill.errors import FormatError, VersionError
 from tokenmill.operations.curves.logged_steps import on_usual_sample
 
-__all__ = [
-    "AXES",
-    "CurveRows",
-    "CurveWriter",
-    "RowKind",
-    "copy_curve_files",
-    "list_curve_files",
-    "read_curve_file",
-    "rows_of_records",
-]
-
 FORMAT_VERSION = 1
 AXES = ("step", "time", "consumed_tokens", "first_sample")
 """The columns that can serve as the x axis. They are float64, whereas the metrics are float32."""

@@ -5,8 +5,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["choose_points", "moving_average"]
-
 
 def choose_points(values: NDArray[Any], num_buckets: int) -> NDArray[np.intp]:
     """Return the indices of the points to plot: both ends, and each bucket's minimum and maximum.

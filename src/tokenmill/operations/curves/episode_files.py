@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import FormatError
 
-__all__: list[str] = []
-
 _FOLDER = "episodes"
 _VERSION = 1
 

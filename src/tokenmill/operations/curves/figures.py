@@ -22,8 +22,6 @@ from tokenmill.operations.curves.labels import (
 )
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["Chart", "choose_charts", "figures_so_far"]
-
 _NUM_REPORT_BUCKETS = 200
 
 

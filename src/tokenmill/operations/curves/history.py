@@ -14,8 +14,6 @@ from numpy.typing import NDArray
 
 from tokenmill.operations.curves.curve_files import HELDOUT_SAMPLE, CurveRows, RowKind
 
-__all__ = ["CurveMark", "Curves"]
-
 _MAX_MARKS = 2000
 """Maximum number of marks of each kind. No chart is wider than this many pixels."""
 

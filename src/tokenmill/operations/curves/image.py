@@ -16,8 +16,6 @@ from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting.svg import plot_file
 
-__all__: list[str] = []
-
 _LOSSES = ("loss", "heldout_loss")
 _log = logging.getLogger("tokenmill")
 

@@ -6,8 +6,6 @@ The report, the web UI and the trainers share these labels and the prefixes of m
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-__all__: list[str] = []
-
 HELDOUT_PREFIX = "heldout_"
 TERM_PREFIX = "reward/"
 """Prefix of the metric for one term of the reward. The term's name follows."""

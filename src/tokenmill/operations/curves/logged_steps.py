@@ -17,8 +17,6 @@ from tokenmill.errors import DivergenceError, StorageError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["keeping_diverged_steps", "list_step_files", "read_logged_steps", "write_diverged_steps"]
-
 _DIVERGED = "diverged.jsonl"
 
 

@@ -25,8 +25,6 @@ from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.logged_steps import list_step_files
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["CurveReader"]
-
 _BLOCK_BYTES = 1 << 20
 """Bytes of JSON lines that are parsed at once. Their Python objects take ten times as much memory."""
 _NUM_REMOTE_THREADS = 16

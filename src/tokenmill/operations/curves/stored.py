@@ -9,8 +9,6 @@ from typing import Any
 
 from tokenmill.operations.curves.labels import current_title
 
-__all__: list[str] = []
-
 
 def is_curve(job: Mapping[str, Any], figure: Mapping[str, Any]) -> bool:
     """Return whether a job's figure is a plot over training steps."""

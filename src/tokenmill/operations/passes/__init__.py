@@ -9,5 +9,3 @@ step decide which files the next step reads. ``api.passes`` chooses the executor
     steps      turns a function into a step and its job, and stores its items and results
     folders    manages and removes the folders of unfinished passes
 """
-
-__all__: list[str] = []

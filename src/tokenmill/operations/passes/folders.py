@@ -29,8 +29,6 @@ from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.reading import driver_of
 from tokenmill.storage.names import RUN_JSON
 
-__all__: list[str] = []
-
 FOLDER = "passes"
 PASS_PATH = rf"{FOLDER}/[a-z-]+-[0-9a-f]{{16}}"
 """Regular expression for the path of a command's working folder in ``passes/``, relative to its run."""

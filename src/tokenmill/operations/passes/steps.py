@@ -36,8 +36,6 @@ from tokenmill.run_folder.jobs.sizes import leave_open
 from tokenmill.run_folder.jobs.workload import Workload, workload, workload_of
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _ITEM_SECONDS = 0.002
 """Time to open a file on a shared file system. It matters when there are many small files."""
 _MIN_SHARDS = 32

@@ -10,5 +10,3 @@ pilot           runs a recipe on a sample of its input, and measures every job
 prediction      scales the pilot's measurements to the whole input
 budget          compares the planned time of each stage with the time that it took
 """
-
-__all__: list[str] = []

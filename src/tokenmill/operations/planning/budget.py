@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill.operations.tables import print_heading, print_table
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["print_budget", "table_of", "title_of", "with_times"]
-
 
 def with_times(budget: Mapping[str, Any], timeline: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return a budget with ``took`` added to it and to each stage: the seconds in which any job ran."""

@@ -5,8 +5,6 @@ Plans, pilot predictions and the estimate of a run's remaining time all use it.
 
 from collections.abc import Iterable
 
-__all__: list[str] = []
-
 
 def longest_chain_seconds(jobs: Iterable[tuple[str, Iterable[str], float]]) -> float:
     """Return the time until the last job ends, if each starts when its parents have ended.

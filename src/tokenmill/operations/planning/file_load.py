@@ -11,8 +11,6 @@ from dataclasses import dataclass
 
 from tokenmill.operations.planning.needs import JobNeeds
 
-__all__: list[str] = []
-
 _CALLS_TO_START = 9000
 """File system calls to start a pool or a single task. Most of them are for imports."""
 _CALLS_TO_START_WORKER = 15

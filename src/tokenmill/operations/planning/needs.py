@@ -24,8 +24,6 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.sizes import estimate_folder_scratch
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["JobNeeds", "Machine", "estimate_needs", "find_machine", "wall_seconds"]
-
 _START_SECONDS = 2.0
 """Time for a task to start Python and import its entry."""
 _RECORD_BYTES = 100_000

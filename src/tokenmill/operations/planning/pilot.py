@@ -22,8 +22,6 @@ from tokenmill.run_folder.graph import Node, lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import measured_input
 
-__all__ = ["Measurement", "measure", "pilot_recipe"]
-
 _DEFAULT_SHARE = 0.05
 _MIN_SECONDS = 20.0
 _MAX_SECONDS = 900.0

@@ -12,8 +12,6 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.reading import read_run
 
-__all__: list[str] = []
-
 _NAME = "estimates.json"
 _log = logging.getLogger("tokenmill")
 

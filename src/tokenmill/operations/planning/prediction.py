@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tokenmill import storage
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.planning.forecast import Forecast, JobSize, num_tasks_of
+from tokenmill.executors.planning.forecast import Forecast, num_tasks_of
 from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.planning.pilot import Measurement
 from tokenmill.run_folder.graph import Node
@@ -30,16 +31,6 @@ from tokenmill.run_folder.jobs.sizes import (
 from tokenmill.run_folder.jobs.workload import Workload
 from tokenmill.run_folder.quota.intermediates import releases, with_release
 from tokenmill.run_folder.reporting import units
-
-__all__ = [
-    "JobPrediction",
-    "Prediction",
-    "Range",
-    "disk_warnings",
-    "duplicate_warnings",
-    "predict",
-    "stat_file_system",
-]
 
 _MIN_YIELD_ERROR = 0.1
 """Minimum relative error of the bytes written. A sample does not show that small files compress worse."""

@@ -35,8 +35,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["PlanSummary", "summarize_plan"]
-
 # A long training job needs many submissions on any cluster, so warn only if the time limit is unusually
 # short.
 _MANY_SUBMISSIONS = 20

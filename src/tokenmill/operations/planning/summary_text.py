@@ -13,8 +13,6 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.secrets.streams import clean_text
 
-__all__ = ["MAX_LINES", "format_summary", "print_summary"]
-
 MAX_LINES = 15
 _MAX_LINES_BEFORE_ERROR = 5
 _WIDTH = 80

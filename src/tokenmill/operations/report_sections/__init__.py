@@ -14,5 +14,3 @@ They are built from the values of ``operations.report.collect``.
 
 The texts come from web pages and from users, so they must be escaped, which ``reporting.markup.tag`` does.
 """
-
-__all__: list[str] = []

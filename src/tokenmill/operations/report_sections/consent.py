@@ -11,8 +11,6 @@ from typing import Any
 from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["SIGNALS", "consent_figures", "count_dropped"]
-
 SIGNALS = {
     "robots_header": "X-Robots-Tag header",
     "robots_meta": "robots meta tag",

@@ -10,8 +10,6 @@ from tokenmill.operations.curves.history import Curves
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["collect_curves"]
-
 _MAX_NAMED_STEPS = 8
 _NOTE_BEGINNINGS = {"not finite": "The loss was not finite at", "restart": "Training was restarted after"}
 

@@ -9,8 +9,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, scrolling_table, tag
 from tokenmill.run_folder.reporting.page import card, meter
 
-__all__ = ["data_html"]
-
 
 def data_html(report: Mapping[str, Any]) -> Html:
     """Return the report's section with the document funnel. It is empty if the run has no documents."""

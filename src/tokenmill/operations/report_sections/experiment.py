@@ -7,8 +7,6 @@ from tokenmill.operations.training_outline import RecordedGraph
 from tokenmill.run_folder.jobs.kinds import read_kind
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 
-__all__: list[str] = []
-
 _MAX_NAMES = 6
 
 

@@ -11,8 +11,6 @@ from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER, LOST_FILES_TITLE
 
-__all__: list[str] = []
-
 _MAX_TYPES = 14
 _MAX_NAMED = 12
 _MAX_HTML_ROW_SHARE = 0.1

@@ -14,8 +14,6 @@ from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.page import collapsed, figure_grid, table
 from tokenmill.storage import dump_json
 
-__all__ = ["job_html"]
-
 
 def job_html(job: Mapping[str, Any], reported: float) -> Html:
     """Render the section ``#job-NAME`` for one job of a report.

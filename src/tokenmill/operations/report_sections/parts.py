@@ -5,8 +5,6 @@ from collections.abc import Mapping, Sequence
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 
-__all__ = ["PASSING_STATES", "fact_list", "pill", "tiles"]
-
 PASSING_STATES = ("waiting", "planned", "running")
 """States that may be out of date in a stored report, since a driver that is killed writes no new one."""
 

@@ -19,8 +19,6 @@ from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 HITS_TITLE = "Blocklist hits in "
 _CAUSES_AND_FIXES = {
     "no_licence": ("the metadata has no licence", "Name its key in the block's option licence_key."),

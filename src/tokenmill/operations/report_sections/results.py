@@ -13,8 +13,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.page import card, figure_grid
 
-__all__ = ["key_figures_html", "opt_outs_html", "results_html"]
-
 _SIZE_TITLE = "Size of the model"
 _PRODUCT_PORTS = ("checkpoint", "adapter", "model", "tokenizer")
 """Outputs that are listed as results of the run even if another job reads them."""

@@ -12,8 +12,6 @@ from tokenmill.run_folder.reporting.telemetry import find_report_warnings
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import SKIPPED_COUNTER, SKIPPED_TITLE
 
-__all__: list[str] = []
-
 _MAX_SHOWN = 6
 """Number of warnings that are shown. More are collapsed, so that a sweep's do not bury its results."""
 

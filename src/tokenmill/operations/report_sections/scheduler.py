@@ -15,8 +15,6 @@ from tokenmill.run_folder.reporting import svg, units
 from tokenmill.run_folder.reporting.markup import Html, join, scrolling_table, tag
 from tokenmill.run_folder.reporting.page import card, collapsed, meter, table
 
-__all__ = ["scheduler_html"]
-
 _PART_COLOURS = {
     "steps": "c2",
     "queue": "c7",

@@ -5,5 +5,3 @@ listing     finds the runs below folders, and polls a summary of each
 remaining   estimates the progress and the remaining time of a run from those of its jobs
 table       prints the summaries as a table in the terminal
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 MAX_MEASURED_FILES = 5000
 """Maximum files measured in a cache or a listed run, so that it stays quick on a parallel file system."""
 

@@ -30,8 +30,6 @@ from tokenmill.run_folder.reading import driver_of, read_run
 from tokenmill.storage.confinement import is_inside
 from tokenmill.storage.names import MANIFEST_JSON, RUN_JSON
 
-__all__ = ["MAX_DEPTH", "RunSummary", "RunWatch", "find_runs", "poll_all"]
-
 MAX_DEPTH = 4
 """Maximum depth below a given folder at which runs are found."""
 _NUM_REMOTE_THREADS = 16

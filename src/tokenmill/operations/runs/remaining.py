@@ -10,8 +10,6 @@ from tokenmill.operations.planning.critical_path import longest_chain_seconds
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.reporting.units import counted, rough_duration
 
-__all__ = ["RunEta", "done_share", "estimate_run"]
-
 _MAX_NAMES = 2
 
 

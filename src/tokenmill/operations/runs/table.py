@@ -11,8 +11,6 @@ from tokenmill.operations.runs.listing import RunSummary
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["live_runs", "print_runs", "run_label"]
-
 
 def run_label(summary: RunSummary) -> str:
     """Return the path of a run, relative to the working directory if the run is below it."""

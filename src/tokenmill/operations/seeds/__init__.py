@@ -2,5 +2,3 @@
 
 ``groups`` averages over the seeds and picks the best group, using the t-test in ``significance``.
 """
-
-__all__: list[str] = []

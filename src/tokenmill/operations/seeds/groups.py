@@ -13,8 +13,6 @@ from typing import Any
 
 from tokenmill.operations.seeds.significance import standard_error, welch_p_value
 
-__all__: list[str] = []
-
 MAX_P_VALUE = 0.05
 """Significance level at which the best group must differ from every other group.
 

@@ -7,8 +7,6 @@ import math
 import statistics
 from collections.abc import Sequence
 
-__all__: list[str] = []
-
 _NUM_TERMS = 200
 """Number of pairs of terms of the continued fraction, which needs about sqrt(degrees of freedom) of them."""
 

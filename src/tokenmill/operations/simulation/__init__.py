@@ -10,5 +10,3 @@
 earlier run. ``events`` is the clock, ``cluster`` queues, starts and kills tasks, and ``tasks`` follows the
 rules of a real worker. ``compare`` runs variants, and ``tables`` and ``page`` present the results.
 """
-
-__all__: list[str] = []

@@ -15,12 +15,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.executors.array import MIN_PAUSE_SECONDS
+from tokenmill.executors.leasing import MIN_PAUSE_SECONDS
 from tokenmill.executors.sites.billing import BilledHours, Quote
 from tokenmill.operations.simulation.events import Events
 from tokenmill.operations.simulation.scenario import Faults, Machines
-
-__all__: list[str] = []
 
 CLASSES = {
     "killed": "killed",

@@ -11,8 +11,6 @@ from tokenmill.operations.simulation.scenario import Scenario
 from tokenmill.operations.simulation.simulate import Bytes, Outcome, count_shards, simulate
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__ = ["Variant", "simulate_variants"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:

@@ -5,8 +5,6 @@ import itertools
 import math
 from collections.abc import Callable
 
-__all__: list[str] = []
-
 
 class Events:
     """A clock that jumps from event to event.

@@ -18,8 +18,6 @@ from tokenmill.operations.simulation.cluster import AllocationShape, Cluster
 from tokenmill.operations.simulation.tasks import SimulatedJob
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 
 class SimulatedExecutor:
     """An executor that runs tasks on a simulated cluster."""

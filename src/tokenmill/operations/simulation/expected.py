@@ -8,13 +8,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.errors import InputError
-from tokenmill.executors.planning.forecast import Forecast, JobSize
+from tokenmill.executors.demands import JobSize
+from tokenmill.executors.planning.forecast import Forecast
 from tokenmill.operations.simulation.scenario import Scenario
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sizes import sized_resources, with_other_inputs
-
-__all__ = ["expected_sizes", "with_sizes"]
 
 
 def expected_sizes(recipe: Recipe, run_url: str) -> dict[str, JobSize]:

@@ -19,8 +19,6 @@ from tokenmill.run_folder.files.layout import FileLayout
 from tokenmill.run_folder.jobs.plan import Plan
 from tokenmill.run_folder.ledger import FORMAT, JobFolder
 
-__all__: list[str] = []
-
 
 class _SimulatedHeartbeats(HeartbeatFiles):
     """Heartbeats that are computed from the simulated tasks instead of read from files."""

@@ -10,8 +10,6 @@ from tokenmill.operations.simulation.scenario import Durations, Scenario
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 
-__all__ = ["with_measured"]
-
 _MAX_SAMPLES = 5000
 
 

@@ -14,8 +14,6 @@ from tokenmill.run_folder.reporting import page, svg, units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.storage import dump_json
 
-__all__ = ["simulation_page"]
-
 # The geometry of the stacked bars in pixels: the height of a row, the left margin and the longest bar.
 _ROW = 30.0
 _LEFT = 190.0

@@ -13,8 +13,6 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.billing import check_weights
 
-__all__ = ["Compare", "Durations", "Faults", "JobWorkload", "Machines", "Scenario"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Durations:

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from tokenmill.errors import InputError
 from tokenmill.executors.control.driver import Driver
-from tokenmill.executors.planning.forecast import JobSize
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.sites.billing import BilledHours
 from tokenmill.operations.simulation.cluster import Cluster
 from tokenmill.operations.simulation.events import Events
@@ -30,8 +30,6 @@ from tokenmill.run_folder.graph import Node, lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.plan import make_plan
 from tokenmill.run_folder.ledger import input_files
-
-__all__ = ["Bytes", "JobSpan", "Moment", "Outcome", "SimulatedLoad", "plan_bytes", "select_jobs"]
 
 Bytes = npt.NDArray[np.float64]
 

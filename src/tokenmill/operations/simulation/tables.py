@@ -12,8 +12,6 @@ from tokenmill.operations.simulation.usage import USEFUL
 from tokenmill.operations.tables import print_table
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["print_simulation"]
-
 GROUPS: Mapping[str, tuple[str, ...]] = {
     "useful": (USEFUL,),
     "start and overhead": ("start", "overhead"),

@@ -21,16 +21,16 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from tokenmill.executors.array import (
+from tokenmill.executors.array import NUM_CHECKED
+from tokenmill.executors.launch import Launch
+from tokenmill.executors.leasing import (
     MANY_TASKS,
     MAX_LEASE_CONFLICTS,
     MAX_PAUSE_SECONDS,
     MAX_STANDBY_TASKS,
     MIN_PAUSE_SECONDS,
-    NUM_CHECKED,
     SAMPLE,
 )
-from tokenmill.executors.launch import Launch
 from tokenmill.operations.simulation.cluster import Cluster, SimulatedLaunch, SimulatedTask
 from tokenmill.operations.simulation.events import Events, Unclaimed
 from tokenmill.operations.simulation.ledger import SimulatedFolder
@@ -44,8 +44,6 @@ from tokenmill.run_folder.leases import (
     choose_takeover,
     straggler_seconds,
 )
-
-__all__: list[str] = []
 
 _PER_FOLDER = 1000
 """The number of shards whose records share a folder, and so are listed by one call."""

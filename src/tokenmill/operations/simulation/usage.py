@@ -6,8 +6,6 @@ A *slot* is a place for one task on the simulated cluster.
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 
-__all__: list[str] = []
-
 USEFUL = "useful"
 CAUSES = (
     USEFUL,

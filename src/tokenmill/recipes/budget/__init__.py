@@ -8,5 +8,3 @@ text      estimates the tokens and the CPU time of the documents, and chooses a 
 split     divides the time among the stages; a pure function
 section   fills in the values that the recipe's jobs do not set
 """
-
-__all__: list[str] = []

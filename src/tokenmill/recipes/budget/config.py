@@ -7,8 +7,6 @@ from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.hardware import DEFAULT_GPU
 
-__all__ = ["BudgetConfig"]
-
 _DEFAULT_MINUTES = 30.0
 _CPUS_PER_GPU = 8
 

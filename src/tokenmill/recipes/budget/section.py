@@ -35,8 +35,6 @@ from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reporting import units
 from tokenmill.tokens.usual_sizes import COMPRESSED_BYTES_PER_TOKEN
 
-__all__ = ["apply_budget"]
-
 _STAGES = {
     "pretraining": ("size", "pretraining"),
     "SFT": ("examples", "sft"),

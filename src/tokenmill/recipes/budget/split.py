@@ -17,8 +17,6 @@ from tokenmill.training.planning.scaling_rules import seq_len_for, vocab_size_fo
 from tokenmill.training.planning.size_choice import ExpectedTraining, expected_training, guess_flops
 from tokenmill.training.planning.sizing_config import SizingConfig
 
-__all__ = ["StageSizes", "split_budget"]
-
 _SHARES = {"SFT": 0.06, "DPO": 0.04, "evaluation": 0.03, "export": 0.0}
 """The fixed share of the total time that each stage after pretraining gets."""
 _MAX_DATA_SHARE = 0.2

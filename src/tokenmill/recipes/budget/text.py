@@ -15,8 +15,6 @@ from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.storage import paths
 
-__all__ = ["Reading", "TextAmount", "amount_of", "reading_of", "rounded"]
-
 _COMPRESSED = re.compile(r"\.(gz|zst|xz|bz2|zip|tgz)$")
 _OWN_PAGES_YIELD = {
     extension: record.text_yield.tokens_per_byte

@@ -1,3 +1,1 @@
 """Passes for recipes that read source code. ``inputs`` lists their inputs by repository."""
-
-__all__: list[str] = []

@@ -8,8 +8,6 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.run_folder.listing.crawl import is_paths_file
 from tokenmill.run_folder.listing.options import split_options
 
-__all__: list[str] = []
-
 
 def list_by_repository(draft: RecipeDraft) -> RecipeDraft:
     """Add ``#unit=repository`` to each folder and glob that is read as code."""

@@ -7,5 +7,3 @@
 A key counts as converted once the code has read it, so any key that no code knows is reported as lost.
 ``datasets`` finds the files of the dataset splits that a config names.
 """
-
-__all__: list[str] = []

@@ -10,8 +10,6 @@ from tokenmill.executors.references.data_names import is_dataset_name
 from tokenmill.run_folder.listing.dataset_splits import list_data_paths
 from tokenmill.run_folder.listing.locations import list_input
 
-__all__: list[str] = []
-
 
 class Dataset(NamedTuple):
     """The arguments of ``datasets.load_dataset``."""

@@ -19,8 +19,6 @@ from tokenmill.config.yaml_values import Path, Place
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.datasets import Dataset
 
-__all__: list[str] = []
-
 Fate = Literal["carried", "without_effect", "lost"]
 _REQUIRED = object()
 _TRUTHS = {"yes": True, "on": True, "true": True, "no": False, "off": False, "false": False}

@@ -14,8 +14,6 @@ from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.nanotron_data import QWEN_KEYS, convert_data
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING
 
-__all__: list[str] = []
-
 _SEED = 42
 _EMBEDDING_PATTERN = r"\.\*token_(position_)?embeddings?(\.\*)?"
 """Matches the patterns by which nanotron configs exclude the token embedding from weight decay."""

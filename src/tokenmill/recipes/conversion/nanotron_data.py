@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.keys import Conversion, Section
 
-__all__: list[str] = []
-
 QWEN_KEYS = {"is_qwen2_config", "_use_doc_masking", "no_rope_layer", "sliding_window_size", "moe_config"}
 """The model keys that make nanotron choose its Qwen2 class.
 

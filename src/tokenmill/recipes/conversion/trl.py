@@ -20,8 +20,6 @@ from tokenmill.recipes.conversion.trl_rows import build_examples_job
 from tokenmill.recipes.flags.trl_values import NO_CLIPPING, NOT_PAGED, TRL_VALUES
 from tokenmill.recipes.references import Reference
 
-__all__: list[str] = []
-
 _ENTRIES = {
     "sft": "tokenmill.alignment.sft.run",
     "dpo": "tokenmill.alignment.preferences.dpo.run",

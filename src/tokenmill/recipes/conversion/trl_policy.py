@@ -8,8 +8,6 @@ from typing import Any
 from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.flags.trl_values import TRL_VALUES
 
-__all__: list[str] = []
-
 _REWARDS = {"accuracy": "accuracy", "format": "tag_format", "tag_count": "tag_count"}
 """The name of tokenmill's function for each of open-r1's reward functions that is converted."""
 _REWARDS_MODULE = "tokenmill.alignment.reinforcement.r1_rewards"

@@ -10,8 +10,6 @@ from tokenmill.recipes.conversion.datasets import Dataset
 from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.run_folder.listing.split_names import find_split, find_untrained
 
-__all__: list[str] = []
-
 _KINDS = {"sft": "conversations", "dpo": "preferences", "orpo": "preferences", "grpo": "prompts"}
 _LONG_TOKENS = 32768
 """The length limit that is used where TRL has none, since planning memory needs a limit."""

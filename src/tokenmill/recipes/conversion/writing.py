@@ -18,8 +18,6 @@ from tokenmill.recipes.conversion.trl import convert_trl
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
 
-__all__: list[str] = []
-
 _WIDTH = 110
 _MAX_INLINE_CHARACTERS = 90
 _RANDOMNESS = (

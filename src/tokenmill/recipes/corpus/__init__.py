@@ -4,5 +4,3 @@ language          the option ``language``: language identification and quality r
 english_filters   refuses English filters that would get documents in other languages
 earlier           the input ``earlier``: deduplication against finished runs
 """
-
-__all__: list[str] = []

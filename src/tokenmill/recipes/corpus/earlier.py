@@ -46,8 +46,6 @@ from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.source_files import list_source_files
 from tokenmill.storage.paths import plain_url
 
-__all__: list[str] = []
-
 INPUT = "earlier"
 _SIGNATURES = "tokenmill.data.dedup.minhash.run_signatures"
 _BUCKETS = "tokenmill.data.dedup.minhash.run_buckets"

@@ -14,8 +14,6 @@ from tokenmill.recipes.draft import RecipeDraft, is_shipped
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import folders_of, read_run
 
-__all__: list[str] = []
-
 _LISTS_INPUT = "url_lists"
 _SHIPPED_LISTS = "/configs/data/url_lists"
 _FILTER_OPTIONS = {

@@ -11,8 +11,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.document_ends import find_documents_port
 from tokenmill.run_folder.jobs.job import Job, Recipe
 
-__all__: list[str] = []
-
 
 def refuse_english_filters(recipe: Recipe) -> None:
     """Raise ConfigError if a filter for English would drop the documents of another kept language."""

@@ -43,8 +43,6 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.references import resolve_input_references
 from tokenmill.run_folder.compatibility import Change, has_change
 
-__all__: list[str] = []
-
 _QUALITY_KINDS = tuple(cls().kind for cls in QUALITY_FILTERS)
 _log = logging.getLogger("tokenmill.driver")
 

@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill.errors import InputError, StorageError
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 
 def require_language_model(recipe: Recipe) -> None:
     """Obtain the default language model if a block ``pii`` reads the languages that it detects.

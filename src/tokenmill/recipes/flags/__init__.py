@@ -13,5 +13,3 @@ Only the overrides are saved with a run, so no later code knows of flags::
     tables        several text columns, and a JSON schema
     translation   turns flags into overrides
 """
-
-__all__: list[str] = []

@@ -11,8 +11,6 @@ from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.flags.typed import TypedFlag
 
-__all__: list[str] = []
-
 FILL_FLAG = "fill-allocation"
 _MEGABYTE = 2**20
 

@@ -9,8 +9,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.typed import TypedFlag
 
-__all__: list[str] = []
-
 
 class BuiltIn(NamedTuple):
     """A behaviour that tokenmill always has, with the flags by which users of other tools ask for it."""

@@ -18,8 +18,6 @@ from tokenmill.recipes.flags.standard import STANDARD_OPTIONS
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.unused_overrides import count_short_warmup
 
-__all__: list[str] = []
-
 TOKEN_COUNT = re.compile(r"(\d+(?:_\d+)*(?:\.\d+)?(?:e\d\d?)?)([KMBT]?)", re.IGNORECASE)
 PER_DEVICE = "per-device-train-batch-size"
 _ACCUMULATION = "gradient-accumulation-steps"

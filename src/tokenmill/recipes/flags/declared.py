@@ -15,8 +15,6 @@ from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.short_keys import expand_overrides
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, STANDARD_OPTIONS, find_standard_name
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class RecipeOption:

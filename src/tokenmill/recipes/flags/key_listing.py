@@ -14,8 +14,6 @@ from tokenmill.recipes.flags.key_schema import Schema, TypeSchemaBuilder
 from tokenmill.recipes.flags.key_walking import ABSENT, walk_keys
 from tokenmill.run_folder.jobs.job import Job
 
-__all__ = ["OptionKey", "find_job_keys", "find_keys"]
-
 _JOB_SECTIONS = ("resources", "sharding", "tolerance")
 
 

@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill.base.quantities import PATTERNS
 from tokenmill.config.values import ByName, find_quantity
 
-__all__: list[str] = []
-
 Schema = dict[str, Any]
 
 _REFERENCE = r"^\$\{jobs\..+\}$"

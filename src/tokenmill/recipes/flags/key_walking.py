@@ -11,8 +11,6 @@ from typing import Any
 from tokenmill.config import yaml_values
 from tokenmill.recipes.flags.key_schema import Schema, read_cases, referred_name
 
-__all__: list[str] = []
-
 ABSENT: Any = object()
 """The marker for a key that is not written. None cannot serve, since null is a value."""
 _MAX_DEPTH = 10

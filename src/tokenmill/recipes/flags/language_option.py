@@ -10,8 +10,6 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.references.named_files import named_files
 from tokenmill.recipes.overrides import LANGUAGE_KEY
 
-__all__: list[str] = []
-
 
 def refuse_missing_language_option(
     recipe: object, path: yaml_values.Path, matches: Sequence[yaml_values.Path], override: Override

@@ -12,8 +12,6 @@ from tokenmill.config.user_functions import locate_function
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.typed import TypedFlag
 
-__all__: list[str] = []
-
 _WEIGHT = r"\d*\.?\d+(?:e-?\d\d?)?"
 
 

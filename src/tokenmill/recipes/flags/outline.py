@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import role_of_entry
 from tokenmill.run_folder.jobs.tracking import TrackingConfig
 
-__all__: list[str] = []
-
 MODEL_INPUTS = ("model", "checkpoint", "checkpoints")
 """The names that a recipe's model input may have.
 

@@ -21,8 +21,6 @@ from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.run_folder.jobs.notice import parse_notice
 
-__all__: list[str] = []
-
 _GPU_COUNTS = ("gpus", "gpus-per-node", "gpus-per-task")
 COUNTS = (*_GPU_COUNTS, "nodes", "ntasks", "ntasks-per-node")
 """The flags that decide how many tasks a job has."""

@@ -13,8 +13,6 @@ from tokenmill.recipes.flags.typed import TypedFlag
 from tokenmill.recipes.unused_overrides import find_prevailing_steps, is_set_by
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
-__all__: list[str] = []
-
 _RESUME_NAMES = ("resume-from-checkpoint", "resume-from", "resume")
 _NO_PATHS = ("", "true", "yes", "1", "auto", "latest", "false", "no", "0", "none")
 """The values that make ``--resume`` a switch instead of a path. ``built_in`` handles the switch."""

@@ -38,8 +38,6 @@ from tokenmill.recipes.sweep.section import SweepOptions
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import role_of_entry
 
-__all__ = ["expand_overrides", "find_model_input", "preview_overrides"]
-
 _LEARNING_RATES = ("learning_rate", "peak_learning_rate")
 _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6

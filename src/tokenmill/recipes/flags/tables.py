@@ -8,8 +8,6 @@ from tokenmill.config import yaml_values
 from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.recipes.flags.typed import TypedFlag
 
-__all__: list[str] = []
-
 
 def assign_text_columns(flag: TypedFlag, text_keys: Sequence[yaml_values.Path]) -> list[yaml_values.Override]:
     """Return the overrides that make readers take their text from several columns.

@@ -54,8 +54,6 @@ from tokenmill.recipes.loading import expand_shorthand
 from tokenmill.recipes.overrides import RECIPE_KEYS
 from tokenmill.recipes.sweep.section import read_section
 
-__all__: list[str] = []
-
 _MEANING_BY_ROLE = {
     "max-tokens": {"examples": "max-tokens", "pretraining": "train-tokens"},
     "num-buckets": {"minhash": "num-bands"},

@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping
 
-__all__: list[str] = []
-
 NO_CLIPPING = 1e30
 """A norm that no gradient reaches. It replaces a ``max_grad_norm`` of 0 or less, which turns clipping off."""
 TRL_VALUES: Mapping[str, Mapping[str, str]] = {

@@ -9,8 +9,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.key_schema import Schema, referred_name
 from tokenmill.recipes.flags.key_walking import list_members
 
-__all__: list[str] = []
-
 _BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
 

@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill.config import yaml_values
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
-
 
 def find_origin(recipe: Recipe, job: str) -> str:
     """Return a job's name in the recipe's file. For a sweep's copy of a job, that is the original's name."""

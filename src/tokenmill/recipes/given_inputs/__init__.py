@@ -8,5 +8,3 @@ heldout_splits   keeps a folder's test and validation splits out of the training
 prompt_column    chooses the column of a file of prompts
 hints            says how to give an input that is missing
 """
-
-__all__: list[str] = []

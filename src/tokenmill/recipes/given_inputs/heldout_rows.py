@@ -5,8 +5,6 @@ import re
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.flags.outline import read_mapping
 
-__all__: list[str] = []
-
 _WHOLE_DATASET = re.compile(r"hf://datasets/[^/#]+/[^/#]+(#config=[^#]+)?")
 
 

@@ -31,8 +31,6 @@ from tokenmill.run_folder.listing.split_names import (
 )
 from tokenmill.run_folder.reading import folders_of
 
-__all__: list[str] = []
-
 _HELDOUT_INPUTS = ("heldout", "heldout_rows", "items", "targets")
 """The names of the job inputs whose data only scores a model or decontaminates a corpus."""
 _log = logging.getLogger("tokenmill.driver")

@@ -6,13 +6,11 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.executors.references.downloads import NAMED_INPUTS, TOKENIZER_INPUTS
 from tokenmill.executors.references.finder import format_flag
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.given_tokenizer import PREFIX
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, TOKENIZER_INPUTS
 from tokenmill.run_folder.listing import samples
-
-__all__: list[str] = []
 
 _SAMPLES_OF_ROWS = {"conversations": "chat", "preferences": "preferences", "prompts": "maths"}
 

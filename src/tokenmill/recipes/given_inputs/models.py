@@ -21,7 +21,6 @@ from tokenmill.executors.references.checkpoint_names import (
     list_unfinished,
     parse_step_name,
 )
-from tokenmill.executors.references.downloads import TOKENIZER_INPUTS
 from tokenmill.executors.references.other_runs import results_of
 from tokenmill.executors.references.run_results import (
     find_tokenizer,
@@ -40,13 +39,11 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded
 from tokenmill.run_folder.jobs.kinds import JobKind
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT
+from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TOKENIZER_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training, list_ancestors
 from tokenmill.run_folder.reading import refuse_swept, select_folders
 from tokenmill.tokens.special import TOKENIZER_NAME
-
-__all__: list[str] = []
 
 _PORT_BY_INPUT = {
     "checkpoint": "checkpoint",

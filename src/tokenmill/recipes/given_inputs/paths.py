@@ -13,16 +13,13 @@ from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Override, Place
 from tokenmill.errors import InputError
 from tokenmill.executors.references.data_names import resolve_dataset
-from tokenmill.executors.references.downloads import NAMED_INPUTS
 from tokenmill.executors.references.finder import input_home
 from tokenmill.executors.references.shell_paths import expand_path
 from tokenmill.recipes.draft import Jobs, RecipeDraft, paths_of
 from tokenmill.recipes.external_models import import_encoders, list_model_sources
 from tokenmill.recipes.given_tokenizer import replacing_inputs
-from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in
+from tokenmill.run_folder.jobs.ports import NAMED_INPUTS, RESUME_INPUT, is_built_in
 from tokenmill.run_folder.listing import samples
-
-__all__: list[str] = []
 
 _FOLDER_OPTIONS = ("folder", "weights_folder")
 """The options of built-in entries that hold a path, besides all that end in ``_path``."""

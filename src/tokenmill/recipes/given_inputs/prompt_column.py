@@ -22,8 +22,6 @@ from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import find_original
 
-__all__: list[str] = []
-
 _PROMPT_COLUMNS = ("prompt", "question")
 _CONVERSATION_COLUMNS = ("messages", "conversations", "conversation")
 _log = logging.getLogger(__name__)

@@ -22,8 +22,6 @@ from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 
 def use_shards_of_runs(draft: RecipeDraft) -> RecipeDraft:
     """Replace run folders with their token shards, and fill in the held-out shards and the vocabulary.

@@ -11,5 +11,3 @@ samples come from templates. Web pages and benchmark items come from archives on
 >>> small(load_sources()).items.tasks
 {'arc_easy': 100, 'piqa': 100, 'openbookqa': 100}
 """
-
-__all__: list[str] = []

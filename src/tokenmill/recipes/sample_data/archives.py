@@ -17,8 +17,6 @@ from tokenmill.data.classifiers.package_index import Archive, download, obtain_a
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.listing.samples import locate_cache
 
-__all__: list[str] = []
-
 FEW_ITEMS = 100
 """The maximum number of items per benchmark that ``small`` keeps."""
 _log = logging.getLogger("tokenmill.driver")

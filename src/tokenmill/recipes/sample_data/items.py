@@ -14,8 +14,6 @@ from typing import Any
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL
 from tokenmill.recipes.sample_data.archives import ItemSource, download_for_sample, load_sources, small
 
-__all__: list[str] = []
-
 UNCONDITIONED = 1_000_000
 """From this ``doc_id`` on, the package only repeats its questions, for unconditioned scoring."""
 

@@ -13,8 +13,6 @@ from pathlib import Path, PurePosixPath
 from tokenmill.recipes.sample_data.archives import PageSource, download_for_sample, load_sources, small
 from tokenmill.recipes.sample_data.warc import Page, pack
 
-__all__: list[str] = []
-
 NUM_FILES = 4
 """WARC files to write."""
 MAX_PAGE_BYTES = 600_000

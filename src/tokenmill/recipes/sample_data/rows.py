@@ -11,8 +11,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-__all__: list[str] = []
-
 NUM_TRAINED = 56
 """Training rows per sample. A model of 135 million parameters trains on them in minutes on a CPU."""
 NUM_HELDOUT = 12

@@ -17,8 +17,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class Page:

@@ -14,5 +14,3 @@ between members gets one *copy* for each of its variants, such as ``train-seed1`
     metric       warns about a metric that the swept jobs are unlikely to report
     gathering    adds the jobs that read all copies of a job, as ``JOB-*``
 """
-
-__all__: list[str] = []

@@ -19,8 +19,6 @@ from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.references import resolve_input_references
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__ = ["add_gathering_jobs", "find_gathering_jobs", "without_stars"]
-
 _ALL_COPIES = re.compile(r"([\w-]+)-\*(\.[\w-]+)?")
 
 

@@ -21,8 +21,6 @@ from tokenmill.recipes.sweep.metric import check_metric
 from tokenmill.recipes.sweep.section import SweepSection, split_by_job
 from tokenmill.run_folder.jobs.job import Recipe
 
-__all__ = ["load_sweep"]
-
 Read = Callable[[Sequence[str]], RecipeDraft]
 Finish = Callable[[RecipeDraft], Recipe]
 

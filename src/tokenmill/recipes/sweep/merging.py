@@ -15,8 +15,6 @@ from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.sweep import Sweep, SweptJob
 
-__all__ = ["Member", "MergedMembers"]
-
 Member = tuple[int, ...]
 """A member of a sweep, given as the index of its value on each axis."""
 _MAX_NAME = 64

@@ -14,8 +14,6 @@ from tokenmill.recipes.sweep.section import SweepSection
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.ports import role_of_entry
 
-__all__ = ["USUAL_METRICS", "check_metric"]
-
 _TRAINING_METRICS = (
     "loss",
     "heldout_loss",

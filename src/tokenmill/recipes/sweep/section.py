@@ -18,18 +18,6 @@ from tokenmill.config.values import check_range
 from tokenmill.config.yaml_values import Override, Place, parse_overrides
 from tokenmill.errors import ConfigError
 
-__all__ = [
-    "Axis",
-    "Choice",
-    "SweepOptions",
-    "SweepSection",
-    "overrides_of_mapping",
-    "overrides_of_options",
-    "read_section",
-    "short_hash",
-    "split_by_job",
-]
-
 _SECTION = "sweep"
 _SWEPT_SECTIONS = ("jobs", "inputs", "benchmarks", "budget", "new_tokens")
 _LABEL = lazy_pattern(r"[A-Za-z0-9_-]{1,24}")

@@ -10,5 +10,3 @@ decides whether a node or the job is at fault::
 A record has a field for everything that a decision needs, so a decision depends neither on the wording of a
 message nor on the clock of a node.
 """
-
-__all__: list[str] = []

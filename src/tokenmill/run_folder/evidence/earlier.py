@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__ = ["summary"]
-
 MAX_SUMMARY_CHARACTERS = 400
 PEER_LOSS_PREFIX = "GangError: "
 """The message prefix by which releases before 0.5.0 recognize a rank that only lost its peers."""

@@ -57,22 +57,6 @@ from tokenmill.run_folder.evidence.records import (
 )
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__ = [
-    "CLASSES",
-    "NOT_THE_NODE",
-    "OWN",
-    "at_fault",
-    "bad_hosts",
-    "death_class",
-    "error_class",
-    "grow_resources",
-    "is_outage",
-    "memory_cap",
-    "quarantine_reason",
-    "state_class",
-    "time_cap",
-]
-
 MISTAKES = (ConfigError, FormatError, IdentityError, InputError, MissingExtraError, WorldError)
 """Errors that another attempt at the same input would only repeat."""
 _GANG_CLASSES = {WorldError: "mistake", HangError: "hang", StartError: "launch"}

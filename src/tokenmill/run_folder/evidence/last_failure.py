@@ -12,8 +12,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__: list[str] = []
-
 _NAME = "last_failure.json"
 _SHOWN_SECONDS = 3600.0
 """The seconds for which a failure is shown. After that, ``tokenmill alerts`` still lists it."""

@@ -16,8 +16,6 @@ from tokenmill.run_folder.evidence.earlier import (
     recover_place_in_launch,
 )
 
-__all__ = ["since_progress"]
-
 UNKNOWN_LAUNCH = -1
 """The number of a launch that has no record. A custom blocking executor need not write one."""
 _LaunchNumbers = Callable[[str], int]

@@ -16,5 +16,3 @@ The main modules::
 The modules events, job_pause, checkpoint_requests and training_status pass messages between tasks and
 operators.
 """
-
-__all__: list[str] = []

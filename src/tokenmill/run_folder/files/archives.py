@@ -23,8 +23,6 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.run_folder.files.removal import Remover
 
-__all__ = ["TASKS", "Archives", "members", "read_file", "read_present"]
-
 TASKS = "tasks"
 """The key (subfolder) of the archives that hold the heartbeats and output of tasks."""
 _FOLDER = "folded"

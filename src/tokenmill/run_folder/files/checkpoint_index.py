@@ -18,29 +18,6 @@ from typing import Any, cast
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
 
-__all__ = [
-    "CONTEXT_KEY",
-    "FORMAT_VERSION",
-    "INDEX_NAME",
-    "LAYER_CODE_KEY",
-    "NEWEST_NAME",
-    "NEW_TOKENS_KEY",
-    "ORIGIN_KEY",
-    "STORED_DTYPES",
-    "State",
-    "has_index",
-    "index_digest",
-    "known_steps",
-    "list_steps",
-    "metrics_files",
-    "read_index",
-    "read_metrics",
-    "record_newest",
-    "state_of",
-    "step_folder",
-    "storage_errors",
-]
-
 FORMAT_VERSION = 2
 IN_PLACE_VERSION = 3
 """Format version of an index that refers to external files (``sources``).

@@ -12,8 +12,6 @@ from collections.abc import Iterable
 
 from tokenmill import storage
 
-__all__ = ["allow_skips", "allowed_skips", "pending_saves", "remove_requests", "request_save"]
-
 _SUFFIX = ".request"
 
 

@@ -23,8 +23,6 @@ from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.files.versions import read_driver_version
 from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
-__all__ = ["PER_SEGMENT", "Commits", "merge_commits"]
-
 PER_SEGMENT = PER_GROUP
 """The number of shards whose commit records share a folder, and are later merged into one file."""
 _ENDING = ".jsonl"

@@ -19,8 +19,6 @@ from typing import Any, Literal
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__ = ["Event", "EventKind", "count_events", "read_events", "record_event", "warn_once"]
-
 EventKind = Literal[
     "restart",
     "stall",

@@ -15,8 +15,6 @@ from tokenmill import storage
 from tokenmill.errors import InputError
 from tokenmill.run_folder.files.layout import FileLayout, number_of
 
-__all__: list[str] = []
-
 POOL_ENDING = ".pool.json"
 
 

@@ -10,8 +10,6 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.storage.pause import SharedPause
 
-__all__ = ["open_pause"]
-
 
 def open_pause(job_url: str) -> SharedPause:
     """Return the back-off state that a job's tasks share through ``pause.json``.

@@ -32,8 +32,6 @@ from tokenmill.run_folder.files.paths import (
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["pinned", "refresh_latest", "show_latest"]
-
 _TARGET_FILE = ".folder"
 """The file in ``latest/JOB`` that names the job folder to which the links point."""
 _log = logging.getLogger("tokenmill.driver")

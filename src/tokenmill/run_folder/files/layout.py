@@ -17,19 +17,6 @@ from tokenmill import storage
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.files.paths import JOB_FOLDER, locate_run_file, parse_job_path
 
-__all__ = [
-    "MAX_ENTRIES",
-    "PER_GROUP",
-    "FileLayout",
-    "group_name",
-    "is_reference",
-    "number_of",
-    "output_subfolder",
-    "reference_to",
-    "resolve",
-    "subfolder_of",
-]
-
 PER_GROUP = 1000
 """The number of shards, or tasks, whose files share a folder."""
 MAX_ENTRIES = 10_000

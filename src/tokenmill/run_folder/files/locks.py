@@ -16,8 +16,6 @@ from dataclasses import dataclass
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__: list[str] = []
-
 _PREFIX = "lock-"
 
 

@@ -41,8 +41,6 @@ from tokenmill.run_folder.files.working_folder import (
     read_uploaded_bytes,
 )
 
-__all__: list[str] = []
-
 UPLOAD_SECONDS = 3.0
 """Interval between two uploads of a log that has grown."""
 _MAX_BYTES_PER_SECOND = 1 << 20

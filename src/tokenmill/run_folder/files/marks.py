@@ -13,16 +13,6 @@ from tokenmill.errors import InputError
 from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.files.removal import Remover
 
-__all__ = [
-    "FOLDER",
-    "RESTORING",
-    "end_restoring",
-    "mark_url",
-    "refuse_released",
-    "released_ports",
-    "was_restored",
-]
-
 FOLDER = "released"
 RESTORING = "withdrawn/restoring"
 """The folder with the records that ``restore`` needs to cancel a recomputation."""

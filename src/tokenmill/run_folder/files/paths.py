@@ -15,8 +15,6 @@ from tokenmill import storage
 from tokenmill.run_folder.files.checkpoint_index import step_folder
 from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON, RUN_JSON
 
-__all__: list[str] = []
-
 JOBS = "jobs"
 JOB_FOLDER = rf"{JOBS}/[^/]+-[0-9a-f]{{10}}"
 """The regular expression for the path of a job's folder, relative to its run."""

@@ -30,8 +30,6 @@ from tokenmill.run_folder.files.paths import (
 )
 from tokenmill.run_folder.listing.options import split_options
 
-__all__: list[str] = []
-
 _MAX_COMPARED_FILES = 16
 _COMPARED_BYTES = 65_536
 

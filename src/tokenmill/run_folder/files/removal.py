@@ -30,8 +30,6 @@ from tokenmill.storage import lookup
 from tokenmill.storage.beneath import LinkError, open_beneath
 from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
 
-__all__: list[str] = []
-
 _ATTEMPT = r"\w+-(?:[0-9a-f]+|s\d+r\d+(?:n\d+)?)"
 """Matches the name of an attempt: the launch token, then an array task's or a gang's suffix."""
 _NUMBERED = r"(\d+/)?\d+(\.\d+)?\.json"

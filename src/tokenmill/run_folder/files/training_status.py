@@ -12,8 +12,6 @@ from dataclasses import asdict, dataclass, field
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__ = ["TrainingStatus", "read_training_statuses", "training_status_url", "write_training_status"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingStatus:

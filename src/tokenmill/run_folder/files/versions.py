@@ -23,8 +23,6 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.errors import VersionError
 
-__all__ = ["code_digest"]
-
 _UNNUMBERED = "0.1.0"
 """The version that all releases up to 0.4 report."""
 

@@ -26,8 +26,6 @@ from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.base.jit.folders import find_lockable_folder
 
-__all__: list[str] = []
-
 LOGS = "logs"
 UPLOADS = "uploads"
 _STAGED = "staged"

@@ -12,5 +12,3 @@ The main modules::
 
 The modules budget, hardware, sweep and tracking hold the other sections of a recorded recipe.
 """
-
-__all__: list[str] = []

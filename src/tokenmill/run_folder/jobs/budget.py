@@ -5,8 +5,6 @@
 
 from dataclasses import dataclass
 
-__all__ = ["BudgetSplit", "BudgetStage"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class BudgetStage:

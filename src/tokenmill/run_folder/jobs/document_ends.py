@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 
 def find_documents_port(job: Job) -> str:
     """Return the name of the output port to which a job would write the documents that it keeps."""

@@ -15,8 +15,6 @@ from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 
-__all__ = ["Hardware", "read_hardware", "read_run_hardware"]
-
 DEFAULT_GPU = "h100"
 """The description that plans and budgets assume if the GPUs are unknown."""
 _MIN_MEMORY_BYTES = 10_000

@@ -44,23 +44,6 @@ from tokenmill.run_folder.task.document_watch import DocumentWatch
 from tokenmill.run_folder.task.pace import Pace
 from tokenmill.run_folder.task.world import TaskWorld
 
-__all__ = [
-    "GangPart",
-    "Job",
-    "Layout",
-    "Piece",
-    "Recipe",
-    "Resources",
-    "Result",
-    "Shard",
-    "Sharding",
-    "Task",
-    "TaskOutput",
-    "TaskStopped",
-    "Tolerance",
-    "cpu_seconds",
-]
-
 _MAX_REPORTING_SHARDS = 32
 """The maximum number of a job's shards that write progress messages."""
 Layout = Literal["array", "gang"]

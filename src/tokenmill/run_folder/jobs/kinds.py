@@ -15,8 +15,6 @@ from typing import Any, Literal
 
 from tokenmill.run_folder.jobs.workload import Division
 
-__all__: list[str] = []
-
 PortContent = Literal["documents", "tokens", "examples", "text", "weights", "tokenizer", "numbers", "unknown"]
 """The type of data in an output port.
 

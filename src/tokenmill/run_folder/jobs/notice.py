@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGURG)
 _MAX_SECONDS = 65_535  # sbatch's limit
 

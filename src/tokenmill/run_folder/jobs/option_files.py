@@ -10,8 +10,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 JOB_OUTPUT_PREFIX = "input:"
 """The prefix of a path option that names one of the job's inputs instead of a file."""
 

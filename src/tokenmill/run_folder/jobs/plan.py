@@ -27,7 +27,7 @@ from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, tar
 from tokenmill.run_folder.listing.file_formats import SPLITTABLE, is_splittable
 from tokenmill.run_folder.listing.input_files import InputFile
 
-__all__ = ["SPLITTABLE", "Plan", "count_shards", "load_header", "make_plan", "remaining"]
+__all__ = ["SPLITTABLE"]
 
 _SNAP_SHARE = 0.1
 """A cut within this share of a shard's size from a file boundary is moved onto the boundary."""

@@ -20,23 +20,6 @@ from tokenmill.config.values import Place, build, load_entry, nearest, unknown
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.run_folder.jobs.kinds import ROLE_FACTS, JobKind, PortContent, read_kind
 
-__all__ = [
-    "MODEL_INPUTS",
-    "ONLY",
-    "ROLES",
-    "Describe",
-    "EntryRole",
-    "Function",
-    "Ports",
-    "check_port",
-    "entry_name",
-    "ports",
-    "ports_of",
-    "role",
-    "role_of",
-    "role_of_entry",
-]
-
 MODEL_INPUTS = ("checkpoint", "reference", "teacher", "reward_model", "model")
 """Inputs of a job that hold a model."""
 TOKENIZER_INPUTS = ("tokenizer", "reward_tokenizer")

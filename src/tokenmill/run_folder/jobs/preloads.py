@@ -12,8 +12,6 @@ from typing import Any
 from tokenmill.run_folder.jobs.ports import Function
 from tokenmill.run_folder.listing.input_files import InputFile
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class Preloads:

@@ -13,8 +13,6 @@ from dataclasses import replace
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding
 from tokenmill.run_folder.jobs.workload import Workload
 
-__all__ = ["expected_shards", "leave_open", "measured_input", "sized_resources", "target_bytes"]
-
 _DEFAULT_WORKLOAD = Workload(max_shard_bytes=Sharding.target_bytes)
 _SIZED = ("memory_bytes", "time_seconds")
 _TIME_MARGIN = 3.0

@@ -27,8 +27,6 @@ from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.storage.versions import has_tag
 
-__all__ = ["Source", "digest_of"]
-
 _File = TypeVar("_File", storage.FileInfo, InputFile)
 
 

@@ -8,8 +8,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["Sweep", "SweptJob", "recorded_sweep"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SweptJob:

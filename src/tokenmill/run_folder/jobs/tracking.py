@@ -9,8 +9,6 @@ from typing import Literal
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["TrackerKind", "TrackingConfig"]
-
 TrackerKind = Literal["tensorboard", "wandb", "mlflow", "trackio"]
 """The supported trackers. Each name is also that of the tracker's Python package."""
 

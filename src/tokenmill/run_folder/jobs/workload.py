@@ -17,8 +17,6 @@ from typing import Any, TypeVar
 
 from tokenmill.config.values import added, added_mapping, check_range
 
-__all__ = ["Workload", "workload", "workload_of"]
-
 _MIN_SHARD_SECONDS = 4.0
 """The shortest target duration of a shard. With less, most time would go into starting tasks."""
 _MAX_SHARD_SECONDS = 900.0

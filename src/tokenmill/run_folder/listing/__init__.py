@@ -19,5 +19,3 @@ This package knows nothing about runs or jobs. ``options`` splits off the option
 >>> location, options.share, options.seed
 ('crawl/*.warc.gz', 0.05, 7)
 """
-
-__all__: list[str] = []

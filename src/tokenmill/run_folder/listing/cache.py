@@ -11,8 +11,6 @@ from dataclasses import dataclass, field
 
 from tokenmill.storage.names import FileInfo
 
-__all__ = ["cached_listings", "forget_listings", "listings"]
-
 
 @dataclass
 class _Cache:

@@ -19,8 +19,6 @@ from tokenmill.config import values
 from tokenmill.errors import FormatError, InputError, StorageError
 from tokenmill.storage import paths
 
-__all__ = ["SCHEME", "dump_paths_url", "is_on_public_server", "is_paths_file", "listed_urls", "on_set_mirror"]
-
 SCHEME = "commoncrawl://"
 _MIRROR = "https://data.commoncrawl.org"
 _CRAWL_FOLDER = "crawl-data"

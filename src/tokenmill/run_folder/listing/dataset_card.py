@@ -21,8 +21,6 @@ from tokenmill.config.yaml_limits import check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.listing.split_names import Splits
 
-__all__: list[str] = []
-
 # The YAML header: the text between two lines of dashes at the start of the file.
 _HEADER = re.compile(r"\s*---[ \t]*\r?\n(.*?)^---", re.DOTALL | re.MULTILINE)
 DatasetConfig = Mapping[str, Any]

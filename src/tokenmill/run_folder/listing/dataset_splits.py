@@ -36,8 +36,6 @@ from tokenmill.run_folder.listing.split_names import (
 from tokenmill.storage import FileInfo, paths
 from tokenmill.storage.hub import HubPath, fixed_folder
 
-__all__: list[str] = []
-
 _DATA = re.compile(
     r"\.(parquet|arrow|jsonl|ndjson|json|csv|tsv|txt|warc|wet|zip|tar)(?:\.(?:gz|zst|bz2|xz))?$"
 )

@@ -24,8 +24,6 @@ from tokenmill.run_folder.listing.file_types import ROW_FORMATS, find_type
 from tokenmill.run_folder.listing.options import InputOptions, join_names, split_names, split_options
 from tokenmill.storage import FileInfo, paths
 
-__all__: list[str] = []
-
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 _INTEGER = re.compile(
     r"-?(0[0-9]?|[1-9][0-9]{0,9})"

@@ -14,8 +14,6 @@ from typing import Literal
 
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 Format = Literal[
     "auto",
     "jsonl",

@@ -22,8 +22,6 @@ from tokenmill.run_folder.listing.file_formats import (
 )
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 InputKind = Literal["auto", "documents", "dataset"]
 ROW_FORMATS = tuple(record.name for record in FILE_FORMATS if record.holds == "rows")
 CONVERTED_FORMATS = tuple(

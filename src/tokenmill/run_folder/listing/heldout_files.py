@@ -25,8 +25,6 @@ from tokenmill.run_folder.listing.split_names import (
 )
 from tokenmill.storage import FileInfo
 
-__all__: list[str] = []
-
 _ALSO_DOCUMENTS = ("txt", "xlsx")
 """Extensions that data sets use, but that are far more common for ordinary documents."""
 

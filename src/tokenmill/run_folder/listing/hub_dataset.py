@@ -13,8 +13,6 @@ from tokenmill.run_folder.listing.options import InputOptions
 from tokenmill.storage import paths
 from tokenmill.storage.hub import HubPath, HubStore, is_listed
 
-__all__ = ["hub_files"]
-
 
 def hub_files(url: str, options: InputOptions) -> list[storage.FileInfo]:
     """Return the files at an ``hf://`` URL of a data set or a model, with the commit in their URLs.

@@ -7,8 +7,6 @@ same when the input is moved.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["InputFile", "short_names"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class InputFile:

@@ -32,13 +32,6 @@ from tokenmill.run_folder.listing.wiki_dumps import refuse_repeated_dumps
 from tokenmill.storage import FileInfo, paths
 from tokenmill.storage.versions import FileState, version_until
 
-__all__ = [
-    "current_file",
-    "files_of_paths",
-    "list_input",
-    "read_pin",
-]
-
 Listing = Mapping[str, Sequence[FileInfo]]
 """The files of each path of an input."""
 

@@ -15,8 +15,6 @@ from tokenmill import storage
 from tokenmill.config import values
 from tokenmill.errors import ConfigError
 
-__all__ = ["InputOptions", "split_options"]
-
 ALL_SPLITS = "all"
 SKIP_HELDOUT = "#heldout=skip"
 _OPTIONS = re.compile(r"(?:#[a-z_]+=[^#/]*)+$")

@@ -26,8 +26,6 @@ from tokenmill.run_folder.listing.file_formats import COMPRESSIONS, FILE_FORMATS
 from tokenmill.storage import FileInfo, paths
 from tokenmill.storage.versions import FileState
 
-__all__: list[str] = []
-
 ARCHIVE = lazy_pattern(r"\.(tar(\.(gz|bz2|xz|zst))?|tgz|tbz2|txz|zip|whl|crate)$", re.IGNORECASE)
 _ROW_FORMATS = [record for record in FILE_FORMATS if record.holds == "rows"]
 _ROW_EXTENSIONS = [extension for record in _ROW_FORMATS for extension in record.extensions]

@@ -17,8 +17,6 @@ from tokenmill.config import values
 from tokenmill.errors import StorageError
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 SCHEME = "sample://"
 WRITERS = {
     "chat": "tokenmill.recipes.sample_data.rows:write_chat",

@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from tokenmill.errors import InputError
 from tokenmill.storage import paths
 
-__all__: list[str] = []
-
 _DUMP_NAME = re.compile(
     r"(?P<dump>\w+-(?:\d{8}|latest)-pages-(?:articles|meta-current))(?P<multistream>-multistream)?"
     r"(?:(?P<part>\d+)\.xml(?:-p\d+p\d+)?|\.xml)(?P<compression>\.bz2|\.gz|\.zst|\.xz)?"

@@ -11,5 +11,3 @@ needs them. The modules are::
     sharing         hard links between equal imports of a model
     full            the error message for a full disk or quota
 """
-
-__all__: list[str] = []

@@ -21,8 +21,6 @@ from tokenmill.run_folder.files.archives import Archives, kept_members, members,
 from tokenmill.run_folder.files.layout import PER_GROUP, FileLayout, group_name, is_numbered, number_of
 from tokenmill.run_folder.quota.journals import JournalWriter
 
-__all__ = ["AttemptFiles"]
-
 _RECORDS = "attempts"
 _LOGS = "logs"
 

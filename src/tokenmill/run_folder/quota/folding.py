@@ -28,8 +28,6 @@ from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.quota import journals
 from tokenmill.run_folder.quota.attempts import AttemptFiles
 
-__all__ = ["Folding", "folded_heartbeats", "folds_early", "remove_leases"]
-
 _FOLD_INTERVAL_SHARDS = 100
 """The number of shards after which small files are archived. Smaller jobs are left to ``gc``."""
 _CLAIM_SECONDS = 600.0

@@ -5,8 +5,6 @@ import shlex
 from tokenmill.errors import StorageError
 from tokenmill.run_folder.evidence.failures import error_class
 
-__all__ = ["full_disk_error"]
-
 
 def full_disk_error(error: BaseException, run_url: str) -> StorageError | None:
     """Return an error that suggests a fix if ``error`` was caused by a full disk or quota, else None."""

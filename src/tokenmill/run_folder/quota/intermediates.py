@@ -19,8 +19,6 @@ from tokenmill.config import values
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import check_port, ports_of
 
-__all__ = ["releases", "with_release"]
-
 _WORKING_PORTS = (
     *("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats", "filters"),
     "tallies",

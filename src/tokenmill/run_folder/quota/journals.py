@@ -22,8 +22,6 @@ from tokenmill.run_folder.files.archives import TASKS, Archives, members
 from tokenmill.run_folder.files.heartbeats import POOL_ENDING
 from tokenmill.storage import local
 
-__all__: list[str] = []
-
 ENDING = ".journal.jsonl"
 _KEYS = (
     *("shard", "attempt", "rank", "launch", "task", "host", "scheduler_id", "pid"),

@@ -28,15 +28,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.quota.intermediates import releases
 from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
 
-__all__ = [
-    "ReleasedPort",
-    "mark_unread",
-    "references_of",
-    "release_ports",
-    "release_ready",
-    "release_unread",
-]
-
 Output = Mapping[str, Any]
 _log = logging.getLogger("tokenmill.driver")
 

@@ -13,8 +13,6 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 
-__all__: list[str] = []
-
 
 def share_file(url: str, job_url: str, sha256: str) -> str:
     """Replace a job's file with a hard link to an identical file of another job.

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-__all__: list[str] = []
-
 RECORD_FORMAT = 1
 EDITION = 10
 """The edition of recipes and defaults that a new run gets; see ``run_folder.compatibility``."""

@@ -14,8 +14,6 @@ from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
 from tokenmill.storage.names import RECORD_JSON
 
-__all__: list[str] = []
-
 
 def read_record(run_url: str) -> RunRecord:
     """Return a run's record.

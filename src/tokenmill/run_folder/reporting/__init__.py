@@ -3,5 +3,3 @@
 ``markup`` builds elements, and escapes every string that is not ``Html``. ``page`` has sections, tables and
 figures, ``svg`` has plots, ``stylesheet`` has the CSS, and ``units`` has the number formats.
 """
-
-__all__: list[str] = []

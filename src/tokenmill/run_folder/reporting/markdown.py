@@ -7,8 +7,6 @@ from typing import Any
 
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MARKUP = re.compile(r"[\\`*\[\]<>|&~$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=]")
 """Matches characters with a meaning in Markdown. An underscore inside a word has none."""
 _FRONT_MATTER = re.compile(r"\s*---\r?\n(.*?)\n---", re.DOTALL)

@@ -8,8 +8,6 @@ inject markup.
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 
-__all__: list[str] = []
-
 _VOID_ELEMENTS = ("br", "input", "meta")
 _SHAPES = ("circle", "line", "path", "rect")
 """SVG elements that are written as self-closing tags when they have no children."""

@@ -11,8 +11,6 @@ from tokenmill.run_folder.reporting import svg, units
 from tokenmill.run_folder.reporting.markup import Html, join, section, tag
 from tokenmill.run_folder.reporting.stylesheet import STYLE
 
-__all__ = ["figure_grid", "meter", "table"]
-
 _COUNTED_UNITS = ("shards", "documents", "tokens", "files")
 _MAX_ROWS = 60
 _MAX_CHARACTERS = 2000

@@ -2,8 +2,6 @@
 
 import re
 
-__all__: list[str] = []
-
 STYLE = (
     """
 :root { color-scheme: light dark; --paper: #fbfaf7; --card: #ffffff; --ink: #1d2330; --soft: #667085;

@@ -15,8 +15,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 from tokenmill.run_folder.reporting.stylesheet import PLOT_STYLE
 
-__all__ = ["job_graph", "legend", "plot_file", "text", "ticks", "timeline"]
-
 _MAX_POINTS = 600
 _NUM_COLOURS = 8
 _PLOT_WIDTH = 480.0

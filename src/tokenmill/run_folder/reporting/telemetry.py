@@ -17,17 +17,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-__all__ = [
-    "STATUS_SECONDS",
-    "Counters",
-    "NoTracker",
-    "Number",
-    "ProgressMeter",
-    "Report",
-    "Throttle",
-    "Tracker",
-]
-
 Number = int | float
 STATUS_SECONDS = 5.0
 """Interval between two progress reports of a task. Each report is a write to the run's storage."""

@@ -10,21 +10,6 @@ import math
 import re
 import time
 
-__all__ = [
-    "counted",
-    "duration",
-    "hours",
-    "moment",
-    "percent",
-    "price",
-    "printable",
-    "rate",
-    "rough_duration",
-    "si",
-    "size",
-    "with_error",
-]
-
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """Matches characters that control a terminal or the text direction, except tabs and newlines."""

@@ -36,19 +36,6 @@ from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.run_folder.reporting.units import printable
 from tokenmill.run_folder.secrets.streams import filter_stream
 
-__all__ = [
-    "Redactor",
-    "check",
-    "check_variables",
-    "credentials_in",
-    "files_of_run",
-    "is_from_shell",
-    "known_values",
-    "load",
-    "merged",
-    "store_from_shell",
-]
-
 HIDDEN = "***"
 """Replacement for a secret."""
 DIGEST_PREFIX = "sha256:"

@@ -28,7 +28,6 @@ from tokenmill.run_folder.secrets import MIN_VALUE_CHARS, Redactor
 if TYPE_CHECKING:  # not imported at run time, since every command imports this module
     from tokenmill.run_folder.jobs.job import Recipe
 
-__all__: list[str] = []
 
 # An apostrophe usually ends a quoted URL, but it may be part of a password before the ``@``.
 _URL = re.compile(r"\b[A-Za-z][\w+]{1,30}://(?:[^\s\"/<>@]{1,500}@)?(?:(?!,\w+://)[^\s\"'<>])+")

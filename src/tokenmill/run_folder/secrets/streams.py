@@ -19,8 +19,6 @@ from typing import Any, TextIO, cast
 
 from tokenmill.run_folder.reporting.units import printable
 
-__all__: list[str] = []
-
 Redact = Callable[[str], str]
 _DRAWING = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 """Matches the ANSI escape sequences for colours and cursor movements."""

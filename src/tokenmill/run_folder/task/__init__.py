@@ -8,5 +8,3 @@ The modules are::
     document_watch    tracks the document that an attempt is working on
     document_faults   decides which documents to skip because they make attempts fail
 """
-
-__all__: list[str] = []

@@ -7,8 +7,6 @@ resumes. Polling loops, such as those that wait for other ranks, use ``AwakeCloc
 import time
 from collections.abc import Callable
 
-__all__: list[str] = []
-
 _MAX_STEP_SECONDS = 5.0
 """The most seconds counted between two readings.
 

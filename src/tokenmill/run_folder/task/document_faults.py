@@ -21,8 +21,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-__all__: list[str] = []
-
 FaultKind = Literal["raised", "crashed", "stalled"]
 RECORD_KEY = "documents"
 """The key under which an attempt's record describes its failures on documents."""

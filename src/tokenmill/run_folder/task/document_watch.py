@@ -13,8 +13,6 @@ from typing import Any, Protocol
 
 from tokenmill.run_folder.task.document_faults import DocumentFault, FaultSearch
 
-__all__: list[str] = []
-
 SKIPPED_COUNTER = "skipped_documents/"
 """The prefix of the counters of skipped documents. There is one counter for each kind of fault."""
 SKIPPED_TITLE = "Skipped documents"

@@ -11,8 +11,6 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-__all__ = ["Pace", "TimedActivity"]
-
 _WINDOW = 64
 """The number of recent durations that are kept for each kind of activity."""
 MIN_SAMPLES = 5

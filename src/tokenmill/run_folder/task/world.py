@@ -28,8 +28,6 @@ from tokenmill import storage
 from tokenmill.errors import GangError
 from tokenmill.run_folder.task.clock import AwakeClock
 
-__all__ = ["Bytes", "FileWorld", "Scalar", "TaskWorld", "timeout_error"]
-
 Bytes = bytes | bytearray | memoryview
 Scalar = TypeVar("Scalar", bound="np.generic")
 TIMEOUT_SECONDS = 600.0

@@ -17,5 +17,3 @@ The command runs under tokenmill's ordinary workers, which get SLURM's variables
 ``protection``, ``leftovers``
     Keep copies of existing weights, and keep the real run from resuming from the test's.
 """
-
-__all__: list[str] = []

@@ -12,8 +12,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.smoke.commands.progress import list_lines, quote_lines
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 _ERROR_LINE = re.compile(r"^(\[rank\d+\]: )?[\w.]*(Error|Exception)\b|: error: ")
 _CONSEQUENCE = re.compile(r"ChildFailedError|CalledProcessError|Connection (closed|reset) by peer")
 """Matches the errors with which a launcher or another rank reacts to the first error."""

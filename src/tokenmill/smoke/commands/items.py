@@ -16,8 +16,6 @@ from tokenmill.smoke.commands.progress import compare_outputs, quote_restart
 from tokenmill.smoke.commands.start import read_log
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 MAX_ITEM_SECONDS = 30.0
 """Default duration of each start."""
 _MAX_TASKS = 3

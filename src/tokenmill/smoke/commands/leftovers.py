@@ -14,8 +14,6 @@ from tokenmill.executors.frozen.scripts import find_main_modules
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.run_folder.changes import describe_changes
 
-__all__: list[str] = []
-
 _FILE = ".smoke-test-weights.json"
 """Maps each tested script to its possible leftovers, and each of these to its modification time."""
 

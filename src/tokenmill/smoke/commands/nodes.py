@@ -34,8 +34,6 @@ from tokenmill.run_folder.secrets import merged as merge_secrets
 from tokenmill.smoke.commands.slurm_variables import SimulatedRequest, list_slurm_variables
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 KILL_WAIT_SECONDS = 30.0
 """Time from SIGTERM to SIGKILL. This is the default of SLURM's KillWait."""
 MAX_NOTICE_SECONDS = 30.0

@@ -10,8 +10,6 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Literal
 
-__all__: list[str] = []
-
 _COUNTER = re.compile(
     r"(?<![a-z])(?:step|iter|iteration|epoch|update|batch)s?[\s:=#\[('\"]{0,4}(\d+(?:\.\d+)?)"
     r"|\|\s*(\d+)/\d+ \[",  # a progress bar of tqdm

@@ -11,8 +11,6 @@ import shutil
 import tempfile
 from collections.abc import Iterable
 
-__all__: list[str] = []
-
 _MAX_COPIED_BYTES = 10_000_000_000
 """Larger weights are usually a pretrained model that the script only reads, and take minutes to copy."""
 

@@ -28,8 +28,6 @@ from tokenmill.smoke.commands.start import HANG_SECONDS, ScriptStart, estimate_s
 from tokenmill.smoke.commands.written_files import FileSearch, FileTimes
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 _USUAL_START_SECONDS = 60.0
 """Duration of a start that shows no progress, unless the imports need more time on a busy machine."""
 _MAX_START_SECONDS = 300.0

@@ -19,8 +19,6 @@ from tokenmill.mapping.launchers import (
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _SEVERAL = 2
 _USUAL_GPUS_PER_NODE = 8
 _NODE_OPTIONS = ("--nnodes", "--num-machines")

@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from tokenmill.executors.launch import Launch
 from tokenmill.storage.sharing import user_name
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class SimulatedRequest:

@@ -18,8 +18,6 @@ from tokenmill.smoke.commands.nodes import POLL_SECONDS, SimulatedNodes, Simulat
 from tokenmill.smoke.commands.progress import list_lines, shows_progress
 from tokenmill.smoke.commands.written_files import FileSearch, FileTimes
 
-__all__: list[str] = []
-
 HANG_SECONDS = 30.0
 """Time without output, changed files and use of the CPU after which a script counts as hung."""
 SAVE_WAIT_SECONDS = 10.0

@@ -11,8 +11,6 @@ from tokenmill.base import system
 from tokenmill.base.environment import set_variables
 from tokenmill.executors import worker
 
-__all__: list[str] = []
-
 if __name__ == "__main__":
     parent_pid, *worker_arguments = sys.argv[1:]
     system.end_with_parent(int(parent_pid))

@@ -13,8 +13,6 @@ from collections.abc import Iterable, Iterator
 from tokenmill.executors.frozen.scripts import list_output_paths
 from tokenmill.mapping.script import ScriptConfig
 
-__all__: list[str] = []
-
 _MAX_ENTRIES = 10_000
 """Limit on the entries that one search reads, since a project may hold a whole dataset."""
 _MAX_FOLDER_ENTRIES = 1_000

@@ -8,5 +8,3 @@
 mistake, and then calls ``running.run_smoke_test``. Each config declares how it shrinks (see
 ``executors.planning.shrinking``).
 """
-
-__all__: list[str] = []

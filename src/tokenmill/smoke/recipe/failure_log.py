@@ -12,8 +12,6 @@ import tokenmill
 from tokenmill.operations.report import log_tail
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _NUM_READ_LINES = 300
 _NUM_SHOWN_LINES = 3
 _NUM_SHOWN_FRAMES = 3

@@ -8,8 +8,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.smoke.recipe.sampling import InputSample
 from tokenmill.smoke.recipe.shrinking import TinyRecipe
 
-__all__: list[str] = []
-
 _SHOWN_OPTIONS = ("num_steps", "batch_size", "seq_len", "max_items", "max_new_tokens")
 """The changed options that the report names. The others follow from them, or only concern speed."""
 

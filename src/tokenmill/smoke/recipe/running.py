@@ -24,8 +24,6 @@ from tokenmill.smoke.recipe.time_limit import report_restarts, work_until_time_l
 from tokenmill.smoke.report import SmokeReport
 from tokenmill.smoke.scratch import scratch_folder
 
-__all__: list[str] = []
-
 SAMPLE_RECORDS = (500, 5000)
 """Records of each large input in the first try, and in a second one if a job finds too little input."""
 MAX_JOB_SECONDS = 600.0

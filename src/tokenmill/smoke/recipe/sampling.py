@@ -17,8 +17,6 @@ from tokenmill.run_folder.jobs.sizes import measured_input
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.listing.input_files import InputFile
 
-__all__: list[str] = []
-
 _BYTES_PER_RECORD = 8000
 """The assumed size of a record, which turns a number of records into a number of bytes."""
 _MIN_FILES = 8

@@ -22,8 +22,6 @@ from tokenmill.smoke.recipe.sampling import InputSample, apply_samples, choose_s
 from tokenmill.smoke.recipe.tiny_models import replace_large_models
 from tokenmill.training.parallel_config import ParallelConfig
 
-__all__: list[str] = []
-
 _MAX_SHARDS = 2
 """Shards of a job whose number of shards is given."""
 _MAX_RANKS = 2

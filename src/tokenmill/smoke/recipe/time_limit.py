@@ -16,8 +16,6 @@ from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.smoke.report import SmokeReport
 
-__all__: list[str] = []
-
 _SIGNAL_MARK = "time_limit_signal.json"
 """The file in a job's folder that records that the job has had its signal."""
 

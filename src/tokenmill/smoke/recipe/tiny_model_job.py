@@ -29,8 +29,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.checkpointing.importing import describe_import, write_checkpoint
 from tokenmill.training.checkpointing.pretrained_config import ModelImportConfig, files_of
 
-__all__: list[str] = []
-
 _MAX_CHECKPOINTS = 2
 _REAL_WEIGHT_KEYS = (ORIGIN_KEY, MULTIMODAL_KEY)
 """The keys of a checkpoint's metadata through which later jobs would find the real weights."""

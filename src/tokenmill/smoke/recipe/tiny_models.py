@@ -15,8 +15,6 @@ from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MAX_REAL_PARAMETERS = 30_000_000
 """A model up to this size runs with its real weights."""
 _MAX_UNSHRINKABLE_PARAMETERS = 600_000_000

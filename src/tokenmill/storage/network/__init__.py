@@ -3,5 +3,3 @@
 ``data.classifiers.index_client`` does not use this package. It takes its login, certificates and proxy from
 the settings of pip and uv.
 """
-
-__all__: list[str] = []

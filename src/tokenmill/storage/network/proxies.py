@@ -13,8 +13,6 @@ from urllib.request import getproxies, proxy_bypass
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["proxy_error"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class Proxy:

@@ -13,8 +13,6 @@ from urllib.parse import unquote, urljoin, urlsplit
 import tokenmill
 from tokenmill.storage.network.proxies import find_proxy
 
-__all__: list[str] = []
-
 _PORTS = {"http": 80, "https": 443}
 _MAX_PROBE_REQUESTS = 10
 

@@ -10,5 +10,3 @@
 >>> final_answer("<think>Twice 2.</think> It is 4.")
 'It is 4.'
 """
-
-__all__: list[str] = []

@@ -13,8 +13,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.reading import find_run_start
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 
 def keep_begun_prompts(tokenizer: Tokenizer, task: Task, date: datetime.datetime | None = None) -> Tokenizer:
     """Return a tokenizer that renders prompts as they were rendered when the task's job started."""

@@ -13,20 +13,6 @@ from typing import Any
 
 from tokenmill.tokens.chat.messages import ToolCall
 
-__all__ = [
-    "Parts",
-    "Tools",
-    "deepseek",
-    "dsml",
-    "gemma",
-    "harmony",
-    "hermes",
-    "llama",
-    "mistral",
-    "python",
-    "typed",
-]
-
 Tools = Sequence[Mapping[str, Any]]
 Parts = Iterator[ToolCall | str]
 _NAME = r"[\w.:/-]+"

@@ -10,8 +10,6 @@ from typing import Any
 
 from tokenmill.tokens.chat.messages import Chat, Message
 
-__all__: list[str] = []
-
 TOOLS_WARNING = (
     "The model was trained with tools in every prompt. Tools are not added to prompts that lack them, so "
     "the model's tool calls may be wrong or missing. Pass them as `tools` in a server request, in a batch "

@@ -29,8 +29,6 @@ from tokenmill.tokens.chat.formats import (
 )
 from tokenmill.tokens.chat.messages import REASONING_KEYS, ToolCall
 
-__all__ = ["described_format"]
-
 _FIELDS: Mapping[str, Field] = {
     "content": "content",
     "tool_calls": "calls",

@@ -25,8 +25,6 @@ from tokenmill.tokens.chat.messages import (
     short_id,
 )
 
-__all__ = ["PROBE_CALLS", "PROBE_TOOLS", "Dialect"]
-
 PROBE_CALLS = (ToolCall("probe_one", {"key": "value_one"}), ToolCall("probe_two", {"key": "value_two"}))
 _SCHEMA = {
     "type": "object",

@@ -15,8 +15,6 @@ from collections.abc import Mapping, Sequence
 
 from tokenmill.tokens.chat.row_formats import NAMES, PublishedRow, Row, RowError, has_column, renamed
 
-__all__: list[str] = []
-
 _ANSWER_COLUMNS = ("completion", "chosen", "rejected", "label")
 
 

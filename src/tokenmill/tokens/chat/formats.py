@@ -12,21 +12,6 @@ from typing import Literal, Protocol
 
 from tokenmill.tokens.chat import calls
 
-__all__ = [
-    "CALL_REGIONS",
-    "HARMONY",
-    "REASONING_MARKS",
-    "Field",
-    "Found",
-    "Literals",
-    "Marker",
-    "ReasoningMarks",
-    "Region",
-    "ReplyFormat",
-    "reasoning_marks",
-    "text_regions",
-]
-
 Field = Literal["reasoning", "content", "calls", "nothing"]
 
 

@@ -13,18 +13,6 @@ from typing import Any
 
 from tokenmill.errors import ConfigError, InputError
 
-__all__ = [
-    "REASONING_KEYS",
-    "ROLES",
-    "Chat",
-    "ChatError",
-    "Message",
-    "ToolCall",
-    "linked",
-    "short_id",
-    "template_options",
-]
-
 ROLES = ("system", "developer", "user", "assistant", "tool")
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking")
 """The keys that hold a message's reasoning: in Qwen and DeepSeek, in vLLM, and in gpt-oss."""

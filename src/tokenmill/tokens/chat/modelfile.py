@@ -27,8 +27,6 @@ from tokenmill.tokens.chat.messages import Chat, Message
 from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 MODELFILE_NAME = "Modelfile"
 _SYSTEM, _USER, _ANSWER, _NEXT = (f"Marker{name}Text" for name in ("System", "User", "Answer", "Next"))
 _TEXTS = ('Is 1 < 2 & "é"?\nSay so.', "Yes, it is.", "Why?", "It comes first.", "Thanks")

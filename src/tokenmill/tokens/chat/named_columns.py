@@ -29,8 +29,6 @@ from tokenmill.tokens.chat.row_formats import (
     renamed,
 )
 
-__all__: list[str] = []
-
 SHADOWED_COUNTER = "rows_with_shadowed_column"
 """The counter of the rows for which ``NamedColumns.has_shadowed_fallback`` is true."""
 _CONVERSATION_COLUMNS = ("messages", "completion", "chosen", "rejected")

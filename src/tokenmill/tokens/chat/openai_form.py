@@ -8,8 +8,6 @@ from tokenmill.tokens.chat.messages import Chat, ChatError, Message, linked, sho
 from tokenmill.tokens.chat.parsing import reads_calls
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["check_calls_are_read", "finish_reason", "openai_message"]
-
 _REASONS = {"eos_token": "stop", "stop": "stop", "length": "length"}
 
 

@@ -30,18 +30,6 @@ from tokenmill.tokens.chat.template import chat_encoder
 from tokenmill.tokens.chat.turns import answer_text
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = [
-    "Reply",
-    "ReplyParser",
-    "final_answer",
-    "parse_reply",
-    "probe_text",
-    "prompt_end",
-    "reads_calls",
-    "reply_format",
-    "reply_parser",
-]
-
 _PREFILL_TOKENS = 64
 """Number of tokens at the end of a prompt that are searched for the start of the reply."""
 _LEADING_SPACE = re.compile(r"\A(?:\s*\n|\s+)")

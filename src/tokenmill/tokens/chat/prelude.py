@@ -21,8 +21,6 @@ from urllib.parse import parse_qsl, urlencode
 
 from tokenmill.tokens.chat.defaults import PromptDefaults
 
-__all__: list[str] = []
-
 THINKING = "enable_thinking"
 DATE = "date_string"
 _BEGIN = "{#- tokenmill: defaults of the fine-tuning -#}\n"

@@ -29,18 +29,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import FormatError, InputError
 from tokenmill.tokens.chat.messages import ChatError, Message
 
-__all__ = [
-    "MAX_MESSAGES",
-    "NAMES",
-    "Content",
-    "PublishedRow",
-    "Row",
-    "RowError",
-    "renamed",
-    "row_errors",
-    "without_nulls",
-]
-
 Row = Mapping[str, Any]
 Content = str | list[dict[str, Any]]
 """Plain text, or a list of messages. An assistant message with ``weight`` 0 is not trained on."""

@@ -21,8 +21,6 @@ from tokenmill.tokens.chat.dialect import Dialect
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["ChatEncoder", "chat_encoder"]
-
 # These Unicode noncharacters enclose the id of a special token to form a placeholder.
 _LITERAL = "\ufdd0"  # for a token whose text occurs in a message
 _CONTROL = "\ufdd1"  # for a token that the template wrote

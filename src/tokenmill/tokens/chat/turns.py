@@ -21,8 +21,6 @@ from tokenmill.tokens.chat.messages import Chat, ChatError, Message
 from tokenmill.tokens.chat.template import GENERATION_MARK, ChatEncoder, chat_encoder
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["answer_text", "ids_after_turn", "last_turn", "learned_sequences", "num_shared"]
-
 _MAX_OPENING_TOKENS = 4
 """Maximum tokens at the end of a prompt that the finished conversation may lack.
 

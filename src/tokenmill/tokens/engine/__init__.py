@@ -27,8 +27,6 @@ from tokenmill.base.system import read_private_bytes
 from tokenmill.tokens.engine.added_tokens import AddedTokens
 from tokenmill.tokens.engine.translation import SEPARATOR, Translation, translate
 
-__all__ = ["Encoded"]
-
 _FOLDED = "\u017f\u212a"
 """Long s and the Kelvin sign: not every regex engine case-folds them to s and k."""
 _NEW_MARKS = (

@@ -17,8 +17,6 @@ from typing import Any
 
 from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, SPACE
 
-__all__: list[str] = []
-
 _MAX_CUT_CHARACTERS = 1 << 20
 """A longer text may have millions of parts, and ``windows`` encodes it in less memory."""
 _NFC = {"type": "NFC"}

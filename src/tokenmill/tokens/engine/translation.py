@@ -23,8 +23,6 @@ from numpy.typing import NDArray
 from tokenmill.tokens.engine.added_tokens import PREPEND, AddedTokens, list_steps
 from tokenmill.tokens.gguf_sentencepiece import MARK_SPACES, SPACE
 
-__all__: list[str] = []
-
 SEPARATOR = "\U0010ffff"
 """Separates the texts of a batch. Unicode never assigns it, so ``is_fast_safe`` texts lack it."""
 _MAX_SEARCHED_WORDS = 1000

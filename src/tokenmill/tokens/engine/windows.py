@@ -23,8 +23,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-__all__: list[str] = []
-
 WINDOW_CHARACTERS = 1 << 17
 _MARGINS_PER_WINDOW = 256
 """A window's size in margins. Each of the three parts of an overlap is at least one margin long."""

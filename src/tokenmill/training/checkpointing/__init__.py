@@ -10,5 +10,3 @@ exportable          refuses an export that other programs could not load
 average             merges models by averaging their weights
 new_tokens          grows a model's vocabulary
 """
-
-__all__: list[str] = []

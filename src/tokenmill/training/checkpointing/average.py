@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
     from tokenmill.models.checkpoint.tensor_files import Checkpoint
 
-__all__ = ["AverageConfig", "run"]
 
 _PROMPT_KEYS = ("system_prompt", "chat_template_kwargs", "has_tools", "columns")
 """Keys of a fine-tuning's record that remain true for a merged model.

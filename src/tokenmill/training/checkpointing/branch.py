@@ -13,8 +13,6 @@ from tokenmill.training.trainer_config import TrainerConfig
 if TYPE_CHECKING:
     from tokenmill.models.checkpoint.tensor_files import Checkpoint
 
-__all__: list[str] = []
-
 
 def check_branch(opened: "Checkpoint", config: TrainerConfig, job: str) -> None:
     """Raise ConfigError if a run that branches from a checkpoint has no steps left or another optimizer."""

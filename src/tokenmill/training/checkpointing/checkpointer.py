@@ -63,8 +63,6 @@ from tokenmill.training.checkpointing.saving import (
 )
 from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 
-__all__ = ["Checkpointer", "RunIdentity", "SavePolicy", "load_weights", "read_metrics"]
-
 MAX_MAPPED_BYTES = 1_000_000_000
 """Bytes to read before a checkpoint's files are unmapped, since mapped pages count as the rank's memory."""
 _CONFIG_FIX = "use a separate folder for this run, or use the config that wrote the checkpoint"

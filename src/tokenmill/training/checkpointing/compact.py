@@ -15,8 +15,6 @@ from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.quota.sharing import share_file
 
-__all__: list[str] = []
-
 _ROWS_PER_SLICE = 1024
 
 

@@ -19,8 +19,6 @@ from tokenmill.models.origins import config_at, model_at, naming_job
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.checkpointing.pretrained_config import ModelExportConfig
 
-__all__ = ["check_export", "check_exportable", "check_format", "unrounded_error"]
-
 _UNROUNDED_ROLES = ("pretraining", "sft", "dpo", "reinforcement", "import", "new_tokens")
 """Roles of jobs whose checkpoints are never quantized by GPTQ, and so lack its scales."""
 

@@ -21,8 +21,6 @@ from tokenmill.training.checkpointing.pretrained_config import files_of
 from tokenmill.training.checkpointing.processor import list_processor_templates
 from tokenmill.training.checkpointing.tokenizer_class import with_begin_tokens, with_exact_class
 
-__all__: list[str] = []
-
 _UNKNOWN_SYSTEM = (
     "The system prompt used in training is not recorded, or differs between rows. The export uses the chat "
     "template's default; if the model needs another one, send it with each request."

@@ -89,8 +89,6 @@ from tokenmill.training.checkpointing.processor import (
     list_losses,
 )
 
-__all__: list[str] = []
-
 _UNKNOWN_SEQ_LEN = 2048
 """Context length that is exported if the checkpoint does not record one."""
 

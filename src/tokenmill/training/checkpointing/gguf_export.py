@@ -35,8 +35,6 @@ from tokenmill.tokens.gguf_vocabulary import vocabulary
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.model_card import build_card, describe_size
 
-__all__: list[str] = []
-
 _RESERVED_TITLES = re.compile("phi-?3|modern-bert", re.IGNORECASE)
 """llama.cpp applies other tokenization rules to a model whose ``general.name`` matches this pattern."""
 _KEEP_REASONING_OPTIONS = {

@@ -47,8 +47,6 @@ from tokenmill.training.checkpointing.pretrained_config import (
 )
 from tokenmill.training.checkpointing.processor import keeps_encoders, pack_small_files
 
-__all__: list[str] = []
-
 _External = HfModel | GgufModel
 
 

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
     from tokenmill.training.checkpointing.saving import LocalTensor
 
-__all__ = ["MASTER_PREFIX", "exact_name", "load_masters", "read_exact"]
 
 MASTER_PREFIX = "optimizer.master."
 

@@ -18,8 +18,6 @@ from tokenmill.models.origins import KnownModel, config_at, model_at
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.jobs.ports import is_built_in
 
-__all__: list[str] = []
-
 _MAY_DIFFER_PREFIXES = (
     *("rope_", "window_rope_theta", "query_growth", "sliding_window", "full_layers", "norm_eps"),
     *("experts.capacity_factor", "experts.bias_rate", "experts.balance_loss", "experts.z_loss"),

@@ -19,8 +19,6 @@ from tokenmill.models.tuning import MergePart, Tuning, TuningStage
 from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.reporting.markdown import escape_markdown, read_front_matter, write_front_matter
 
-__all__: list[str] = []
-
 CARD_NAME = "README.md"
 PLACE = "PATH_OF_THIS_FOLDER"
 """Placeholder for the model's path in a card's code. An upload replaces it by the repository name."""

@@ -48,9 +48,7 @@ from tokenmill.tokens.origins import grown_tokenizer_at
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.checkpointing.importing import publish_weights
 from tokenmill.training.checkpointing.masters import exact_name
-from tokenmill.training.checkpointing.pretrained import files_of
-
-__all__ = ["SHARD_BYTES", "grow_model", "run"]
+from tokenmill.training.checkpointing.pretrained_config import files_of
 
 SHARD_BYTES = 1_000_000_000
 """Bytes of weights per file of the grown checkpoint. This much is held in memory at a time."""

@@ -16,26 +16,9 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.training.checkpointing.pretrained_config import (
-    CHANGE_KEY,
-    GGUF_NAME,
-    Dtype,
-    ExportedModel,
     ModelExportConfig,
     ModelImportConfig,
-    files_of,
 )
-
-__all__ = [
-    "CHANGE_KEY",
-    "GGUF_NAME",
-    "Dtype",
-    "ExportedModel",
-    "ModelExportConfig",
-    "ModelImportConfig",
-    "files_of",
-    "run_export",
-    "run_import",
-]
 
 
 @role("import", model_from="model", tokenizer_from="model")

@@ -12,8 +12,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 CHANGE_KEY = "change_norm"
 """Key in a checkpoint's ``extra`` for the norm of the change that its last fine-tuning made.
 

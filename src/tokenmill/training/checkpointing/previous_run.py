@@ -55,7 +55,6 @@ from tokenmill.training.trainer_config import TrainerConfig
 if TYPE_CHECKING:
     from tokenmill.training.checkpointing.checkpointer import RunIdentity
 
-__all__ = ["ANCESTORS", "PreviousRun", "continued_step", "dtype_of", "find_previous_run", "find_successor"]
 
 _MAX_SHOWN = 3
 _Differences = dict[str, tuple[Any, Any]]

@@ -18,8 +18,6 @@ from tokenmill.tokens.chat.prelude import add_prelude
 from tokenmill.tokens.special import MULTIMODAL_NAME, TEMPLATE_NAME, dump_config, parse_companion
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _OLD_TEMPLATE_NAME = "chat_template.json"
 """A transformers processor reads its chat template from this file or from ``TEMPLATE_NAME``.
 

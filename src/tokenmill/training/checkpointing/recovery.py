@@ -33,8 +33,6 @@ from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, remove
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage import lookup
 
-__all__ = ["Recovery", "set_aside"]
-
 RETRY_SECONDS = (0.0, 0.5, 2.0)
 """Pauses before each retry of a failed read. Longer outages are left to the job's next attempt."""
 

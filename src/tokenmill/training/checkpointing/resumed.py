@@ -26,8 +26,6 @@ from tokenmill.run_folder.lineage import find_job
 from tokenmill.training.checkpointing.branch import refuse_weights_alone
 from tokenmill.training.samples.cuts import refuse_changed_data
 
-__all__: list[str] = []
-
 DATA_COUNTER = "trained_data"
 """Key of a checkpoint's counters under which each source of training data has a short description."""
 

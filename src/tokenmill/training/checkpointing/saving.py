@@ -31,8 +31,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.optimization.optimizer import TRAINING_KIND, AdamW
 
-__all__ = ["LocalTensor", "local_buffers", "local_tensors"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class LocalTensor:

@@ -26,8 +26,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.resumed import read_own_state
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["StartModel", "check_places", "find_start_model"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class StartModel:

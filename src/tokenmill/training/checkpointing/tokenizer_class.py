@@ -12,8 +12,6 @@ from typing import Any
 
 from tokenmill.tokens.tokenizer import Tokenizer, tokenizers_package
 
-__all__: list[str] = []
-
 _GENERIC_CLASS = "PreTrainedTokenizerFast"
 _QWEN2_PATTERN = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+"

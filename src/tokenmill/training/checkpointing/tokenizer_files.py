@@ -18,8 +18,6 @@ from tokenmill.run_folder.originals import find_inherited_tokenizer
 from tokenmill.tokens.files import plain_name
 from tokenmill.tokens.special import COMPANIONS, TOKENIZER_NAME
 
-__all__: list[str] = []
-
 _TOKENIZER_FILE_NAMES = {TOKENIZER_NAME, *COMPANIONS} - {"config.json"}
 """Names of the tokenizer files that a checkpoint includes.
 

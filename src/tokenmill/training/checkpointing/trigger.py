@@ -12,8 +12,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.run_folder.files.checkpoint_requests import pending_saves, remove_requests
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["SaveTrigger"]
-
 POLL_SECONDS = 2.0
 
 

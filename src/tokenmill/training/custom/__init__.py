@@ -7,5 +7,3 @@ callbacks      calls the callbacks on every rank, before and after the optimizer
 steps          the objects that describe a step to a callback
 weight_guard   detects a callback that changes the weights directly
 """
-
-__all__: list[str] = []

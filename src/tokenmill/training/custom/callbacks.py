@@ -25,7 +25,7 @@ from tokenmill.training.custom.interfaces import BEFORE_UPDATE, CALLBACK, Callba
 from tokenmill.training.custom.steps import Edit, FinishedStep, PendingStep
 from tokenmill.training.custom.weight_guard import WeightGuard
 
-__all__ = ["Callbacks", "FinishedStep", "PendingStep"]
+__all__ = ["FinishedStep", "PendingStep"]
 
 _COUNTER_KEY = "callbacks"
 _Metrics = dict[str, float | None]

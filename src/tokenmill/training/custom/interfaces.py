@@ -10,8 +10,6 @@ from typing import Annotated, Any, NamedTuple, Protocol
 from tokenmill.config.custom import Interface, import_custom
 from tokenmill.config.values import ByName, Place
 
-__all__ = ["Callback", "CustomCallback", "CustomLoss", "Loss"]
-
 LOSS = Interface(what="loss", method="loss", parameters=("outputs",))
 CALLBACK = Interface(what="callback", method="after_step", parameters=("step", "state"))
 BEFORE_UPDATE = Interface(what="callback", method="before_update", parameters=("step", "state"))

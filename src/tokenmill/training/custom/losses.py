@@ -27,8 +27,6 @@ from tokenmill.parallel.tensor_parallel import enter
 from tokenmill.training.custom.interfaces import Loss, LossCopies, metric_names
 from tokenmill.training.loader import Batch
 
-__all__ = ["Objective", "Outputs"]
-
 _PROBE_SHAPE = (3, 6)
 """Number of sequences and of positions in the random microbatch on which a loss is tried out."""
 _PROBE_SPLIT = 3

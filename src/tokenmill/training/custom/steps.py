@@ -13,8 +13,6 @@ from torch import Tensor
 from tokenmill.parallel.collectives import all_reduce, gather_objects
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__: list[str] = []
-
 Summand = Callable[[str, Tensor], Tensor | float]
 """A function that maps a parameter's name and a flat part of its values to a number."""
 Edit = Callable[[str, Tensor], Tensor | None]

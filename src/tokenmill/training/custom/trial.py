@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.training.custom.interfaces import NO_COPIES, Loss, LossCopies
 
-__all__: list[str] = []
-
 
 def measure_losses(losses: Sequence[Loss], model: TransformerConfig, *, cp: int) -> LossCopies:
     """Try out losses on a few random tokens, and return the memory that they keep for the backward pass.

@@ -15,8 +15,6 @@ from tokenmill.base.internals import require_internal
 from tokenmill.parallel.sharded_weights import shards_of
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__: list[str] = []
-
 
 class WeightGuard:
     """Compares this rank's weights with their state at the last ``accept``."""

@@ -10,5 +10,3 @@ off.
 ``passes`` runs the microbatch, ``blocks`` isolates each transformer block, and ``sketches`` summarises
 tensors for the comparison.
 """
-
-__all__: list[str] = []

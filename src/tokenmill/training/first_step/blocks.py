@@ -24,12 +24,9 @@ from torch.overrides import TorchFunctionMode
 
 from tokenmill.kernels.checking.tolerance import rounding_unit
 from tokenmill.kernels.random_normal import fill_normal
-from tokenmill.models.attention import ForwardContext
-from tokenmill.models.transformer import BlockWrapper
+from tokenmill.models.attention import BlockWrapper, ForwardContext
 from tokenmill.training.first_step.sketches import HEAD_INPUT, Sketches
 from tokenmill.training.parallel_model import ParallelModel
-
-__all__: list[str] = []
 
 _NOISE_UNITS = 0.5  # size of the added noise in rounding units: the largest error of one rounding
 

@@ -41,8 +41,6 @@ from tokenmill.training.first_step.sketches import (
     kind_of,
 )
 
-__all__: list[str] = []
-
 AroundPass = Callable[[], contextlib.AbstractContextManager[object]]
 """A function that returns the context for one pass, in which a job reports progress and records errors."""
 

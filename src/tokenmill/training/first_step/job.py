@@ -39,8 +39,6 @@ from tokenmill.training.first_step.passes import CheckWorkload
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.planning.memory import MAX_TAPE_SHARE
 
-__all__: list[str] = []
-
 FitsPlain = Callable[[int, bool], bool]
 """A function that predicts whether plain mode fits into GPU memory.
 

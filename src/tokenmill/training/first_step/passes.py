@@ -22,8 +22,6 @@ from tokenmill.training.first_step.sketches import LOSS, Sketches
 from tokenmill.training.loader import Batch
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__: list[str] = []
-
 _FILL_DEVIATION = 0.01  # about that of initial weights
 _SKIP_SHARE = 1 / 16  # in a new model, Mamba-2's scan can be a hundredth of its skip connection
 

@@ -25,8 +25,6 @@ from tokenmill.training.planning.memory import memory_of, worst
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 
 def check_learner(config: TrainerConfig, task: Task, world: World, learner: Learner, step: int) -> None:
     """Run the first-step check on the first microbatch of ``step``, if the check is due.

@@ -20,8 +20,6 @@ from torch import Tensor
 from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 from tokenmill.training.optimization.clipping import all_names
 
-__all__: list[str] = []
-
 LOSS = "the loss"
 HEAD_INPUT = "the head's input"
 ALL_TOKENS = " over all tokens"

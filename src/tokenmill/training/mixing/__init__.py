@@ -7,5 +7,3 @@ The *swarm* is the set of small runs, each on another mixture of the sources. A 
 a benchmark whose loss is to be minimised. ``regression`` has the mathematics, and ``answers`` turns
 benchmarks into targets. No module here imports torch until a model is trained.
 """
-
-__all__: list[str] = []

@@ -17,8 +17,6 @@ from tokenmill import storage
 from tokenmill.errors import VersionError
 from tokenmill.run_folder.jobs.job import Task
 
-__all__ = ["AnswerWindows", "RightAnswers", "read_answers", "write_answers"]
-
 VERSION = 1
 _IGNORED = -100
 """The label that the loss ignores. It is repeated from ``kernels.cross_entropy``, which imports torch."""

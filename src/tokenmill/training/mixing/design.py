@@ -30,8 +30,6 @@ from tokenmill.training.planning.scaling_rules import TrainingBudget, size_value
 from tokenmill.training.samples.sources import by_folder
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["DEFAULT_UNIT", "SwarmDesignConfig", "min_runs", "named_weights", "run"]
-
 MAX_FOLDERS = 100
 DEFAULT_UNIT = "nats per token"
 """Unit of the losses if a design does not state one."""

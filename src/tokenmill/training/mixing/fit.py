@@ -29,8 +29,6 @@ from tokenmill.training.mixing.regression import (
     propose_weights,
 )
 
-__all__ = ["MixtureFitConfig", "run"]
-
 _Values = Mapping[str, Any]
 _MIN_R2 = 0.5
 """A mixing law whose R² on held-out runs is below this value gets a warning."""

@@ -15,16 +15,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = [
-    "Floats",
-    "MixingLaw",
-    "capped",
-    "cross_validate",
-    "fit_mixing_law",
-    "propose_weights",
-    "sample_weights",
-]
-
 Floats = NDArray[np.float64]
 _HUBER_DELTA = 0.02
 _STRENGTHS = (0.5, 5.0)

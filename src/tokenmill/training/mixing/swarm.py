@@ -21,8 +21,6 @@ from tokenmill.training.mixing.design import DEFAULT_UNIT
 from tokenmill.training.samples.sources import folders_as_inputs
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["SwarmConfig", "run"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmConfig:

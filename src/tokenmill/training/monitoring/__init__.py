@@ -1,3 +1,1 @@
 """Monitoring of training runs: metrics (throughput, memory, MFU), status, stragglers and profiler traces."""
-
-__all__: list[str] = []

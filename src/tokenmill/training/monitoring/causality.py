@@ -25,8 +25,6 @@ from tokenmill.training.loader import Batch, Loader
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__: list[str] = []
-
 _MIN_SEQUENCES = 4
 """Minimum number of sequences in a probe, over all ranks. A leak within chunks shows only at some cuts."""
 _NUM_COUNTED = 8

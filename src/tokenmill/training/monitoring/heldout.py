@@ -16,8 +16,6 @@ from tokenmill.training.learner import Learner
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
-__all__ = ["HeldoutComparison", "announce_heldout", "heldout_note"]
-
 _BEFORE = "heldout_before"
 """Key in a checkpoint's counters for the losses before the first step."""
 _FIRST = "heldout_first"

@@ -16,8 +16,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.run_folder.jobs.hardware import Hardware
 from tokenmill.training.planning.calibration import describe_gpu
 
-__all__ = ["format_log_line", "model_flops_utilization", "peak_flops", "peak_memory_bytes"]
-
 PEAK_FLOPS: Mapping[tuple[str, torch.dtype], float] = MappingProxyType(
     {
         # NVIDIA's data sheets, dense tensor cores

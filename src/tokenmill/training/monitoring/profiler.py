@@ -15,8 +15,6 @@ from torch.profiler import ProfilerActivity, profile
 from tokenmill import storage
 from tokenmill.training.trainer_config import parse_step_range
 
-__all__ = ["StepProfiler"]
-
 
 class StepProfiler:
     """Writes ``trace-STEP-rank-RANK.json`` to ``folder`` for each of ``steps``, given as ``FIRST:LAST``."""

@@ -12,8 +12,6 @@ from tokenmill.training.monitoring.causality import check_causality
 from tokenmill.training.trainer_config import EMA_OUTPUT, TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
-__all__ = ["measure_heldout", "step_fields"]
-
 
 def is_logged(config: TrainerConfig, task: Task, data: TrainingData, step: int) -> bool:
     """Return whether a step is logged even if no callback returns metrics."""

@@ -24,8 +24,6 @@ from tokenmill.run_folder.files.training_status import (
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.reporting.telemetry import STATUS_SECONDS, Throttle, finite
 
-__all__ = ["StatusWriter"]
-
 _SPEED_STEPS = 20
 """Number of recent steps over which the speed is averaged."""
 

@@ -23,8 +23,6 @@ from tokenmill.training.monitoring.metrics import (
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import TrainingData
 
-__all__: list[str] = []
-
 
 class StepLog:
     """Measures the throughput between logged steps, and writes their log lines."""

@@ -20,8 +20,6 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["RankRole", "Straggler", "StragglerDetector"]
-
 WARM_UP_STEPS = 3
 """Number of initial steps that are ignored, because they compile, allocate and fill caches."""
 MIN_SLOWDOWN = 1.1

@@ -9,5 +9,3 @@ optimizer_config, rules, mup           the options, per-parameter rules, and muP
 guard                                  skips or rolls back steps with a bad loss or gradient
 weights                                access to the master weights between two steps
 """
-
-__all__: list[str] = []

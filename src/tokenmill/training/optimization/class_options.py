@@ -14,8 +14,6 @@ from tokenmill.config.custom import import_custom, name_of, source_of
 from tokenmill.config.values import Place, check_value, unknown
 from tokenmill.errors import ConfigError
 
-__all__ = ["SCHEDULED", "Option", "checked_options", "find_optimizer", "is_optimizer", "options_of"]
-
 SCHEDULED = {"lr": "schedule.peak_learning_rate", "weight_decay": "optimizer.weight_decay"}
 """Constructor arguments that the trainer sets at every step, and the config option for each."""
 _WITH_L2_PENALTY = ("ASGD", "Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop", "SGD")

@@ -13,8 +13,6 @@ from torch import Tensor
 from tokenmill.base.internals import has_internal
 from tokenmill.parallel.collectives import Group, all_reduce, gather_objects
 
-__all__: list[str] = []
-
 _MAX_CPU_VALUES = 1 << 17
 """Number of values that a CPU converts to float64 at once, so that the copy stays in its cache."""
 

@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from tokenmill.models.parameter_shapes import is_hidden_matrix
 from tokenmill.parallel.parts import Shape
 
-__all__ = ["OptimizerEntry"]
-
 PROBE_SHAPES: tuple[Shape, ...] = ((7,), (7, 11), (13, 7, 11))
 """Shapes of probe parameters with one, two and three dims.
 

@@ -14,8 +14,6 @@ from tokenmill.parallel.collectives import gather_objects
 from tokenmill.parallel.tensor_parallel import ColumnLinear, RowLinear
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__ = ["use_fp8"]
-
 _log = logging.getLogger("tokenmill.training")
 
 

@@ -20,8 +20,6 @@ from typing import Any, Literal
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import DivergenceError
 
-__all__ = ["INSPECT_DATA", "GuardConfig", "Verdict"]
-
 Verdict = Literal["take", "skip", "roll_back"]
 INSPECT_DATA = "inspect the data"
 """The last words of a divergence error's fix. Pretraining appends the commands that show the data."""

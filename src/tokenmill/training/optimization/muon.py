@@ -23,8 +23,6 @@ from tokenmill.parallel.whole_matrices import WholeMatrices
 from tokenmill.training.optimization.optimizer import AdamW, rule_for
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig, ParameterRule
 
-__all__ = ["Muon", "orthogonalise"]
-
 _A, _B, _C = 3.4445, -4.7750, 2.0315  # coefficients of the quintic Newton-Schulz iteration
 _NUM_ITERATIONS = 5
 _MIN_NORM = 1e-7

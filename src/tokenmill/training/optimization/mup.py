@@ -21,8 +21,6 @@ from tokenmill.training.optimization.optimizer_config import (
     ParameterRule,
 )
 
-__all__ = ["optimizer_for"]
-
 
 def mup_rules(config: TransformerConfig) -> tuple[ParameterRule, ...]:
     """Return the optimizer rules for a model: muP's if it has a base width, and otherwise the defaults.

@@ -24,8 +24,6 @@ from tokenmill.training.optimization.optimizer_config import (
     ParameterRule,
 )
 
-__all__ = ["AdamW"]
-
 DEFAULT_PEAK_RATE = 1e-3
 """The peak learning rate that is assumed if the training loop does not set one."""
 TRAINING_KIND = "training"

@@ -19,8 +19,6 @@ from tokenmill.training.optimization.class_options import (
 from tokenmill.training.option_effects import fixed
 from tokenmill.training.schedules.lr import interpolate
 
-__all__ = ["OptimizerConfig", "ParameterRule"]
-
 DEFAULTS_KEY = "has_current_defaults"
 """Key of a checkpoint's counter which says that its run began with the current defaults.
 

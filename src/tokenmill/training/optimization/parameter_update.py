@@ -27,8 +27,6 @@ from tokenmill.training.optimization.class_options import (
 from tokenmill.training.optimization.optimizer import DEFAULT_PEAK_RATE
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
-__all__: list[str] = []
-
 CHANGES = "changed_values"
 """Name of the state tensor that holds, as JSON, the plain values that the optimizer's steps have changed.
 

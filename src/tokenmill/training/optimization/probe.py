@@ -35,8 +35,6 @@ from tokenmill.training.optimization.entry import PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.parameter_update import ParameterUpdate
 
-__all__: list[str] = []
-
 _RATES = (0.01, 0.03, 0.02, 0.01, 0.02)
 """Learning rates of the trial steps, which cycle through them."""
 _NUM_STEPS = 16

@@ -21,8 +21,6 @@ from tokenmill.training.optimization.optimizer_config import (
     ParameterRule,
 )
 
-__all__ = ["RuleMatcher"]
-
 _SIZED_HEAD = r"^head\.weight$"
 """The ``names`` of the rule that ``scaling_rules`` adds for the output layer, which a tied model lacks."""
 _PEFT_FACTORS = {"lora_a": "lora_A", "lora_b": "lora_B"}

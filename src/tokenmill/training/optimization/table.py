@@ -13,8 +13,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.training.optimization.entry import ADAMW_MOMENTS, PROBE_SHAPES, OptimizerEntry
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 
-__all__ = ["OPTIMIZERS", "check_optimizer", "entry_of"]
-
 OPTIMIZERS: Mapping[str, OptimizerEntry] = {
     "adamw": OptimizerEntry(
         name="AdamW",

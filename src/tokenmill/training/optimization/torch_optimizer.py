@@ -27,8 +27,6 @@ from tokenmill.training.optimization.optimizer_config import OptimizerConfig, Pa
 from tokenmill.training.optimization.parameter_update import CHANGES, ParameterUpdate
 from tokenmill.training.optimization.table import entry_of
 
-__all__ = ["TorchOptimizer"]
-
 
 class TorchOptimizer(AdamW):
     """Updates parameters with the class that a config names, and any remaining parameters with AdamW.

@@ -28,8 +28,6 @@ from tokenmill.training.optimization.optimizer_config import (
 from tokenmill.training.optimization.rules import FROZEN_ROUTERS, RuleMatcher
 from tokenmill.training.optimization.table import entry_of
 
-__all__ = ["CURRENT_RULES", "GuardedOptimizer", "build_optimizer"]
-
 _log = logging.getLogger("tokenmill.training")
 
 _RULES_KEY = "matches_published_names"

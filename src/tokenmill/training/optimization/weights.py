@@ -23,8 +23,6 @@ from tokenmill.training.optimization.entry import is_expert_stack
 from tokenmill.training.optimization.optimizer import AdamW
 from tokenmill.training.parallel_model import ParallelModel
 
-__all__: list[str] = []
-
 EMA_KIND = "ema"
 """Name of the moving average among the kinds of optimizer state in a checkpoint."""
 _EMA_COUNTER = "num_averaged"

@@ -10,5 +10,3 @@ budget into a model, a batch size, learning rates and steps.
 Planning needs no torch, unless it has to try out custom code or to measure this machine (``calibration``).
 The modules that run within a job do import torch.
 """
-
-__all__: list[str] = []

@@ -21,8 +21,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.kinds import OUTSIDE_BLOCKS, TracedBlock
 from tokenmill.training.parallel_config import Recompute
 
-__all__ = ["BlockBytes", "HeadBytes", "LocalMicrobatch", "block_bytes", "table_bytes", "working_bytes"]
-
 MEAN_EXPERT_LOAD = 1.25
 """Load of the busiest expert parallel GPU over all its layers, as a multiple of an even share.
 

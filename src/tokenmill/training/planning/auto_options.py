@@ -25,8 +25,6 @@ from tokenmill.training.planning.out_of_memory import MemoryChoice
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["resolve_auto"]
-
 _MAX_FIXES = 2
 _DEFAULT_HARDWARE = Hardware(
     name="h100",

@@ -14,8 +14,6 @@ from tokenmill.errors import ConfigError
 from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.hardware import Hardware
 
-__all__ = ["describe_gpu", "measure_hardware"]
-
 
 def describe_gpu(planned: Hardware | None, device: torch.device) -> Hardware:
     """Return a hardware description of a GPU, with its real name and memory.

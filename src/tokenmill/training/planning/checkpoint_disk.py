@@ -9,8 +9,6 @@ from dataclasses import asdict, dataclass, replace
 from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
 from tokenmill.run_folder.reporting import units
 
-__all__ = ["CheckpointPlan", "checkpoint_bytes", "weight_bytes", "with_checkpoints"]
-
 _ITEM_BYTES = {"bfloat16": 2, "float32": 4, "float64": 8}
 _MAX_TOKENIZER_FILES = 5
 

@@ -46,8 +46,6 @@ from tokenmill.training.samples.positions import describe_new_order, describe_un
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
-__all__ = ["as_trainer_config", "check_pretraining", "check_training"]
-
 
 def as_trainer_config(options: object) -> TrainerConfig | None:
     """Convert options to a plain ``TrainerConfig``, dropping a subclass's fields.

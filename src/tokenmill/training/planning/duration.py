@@ -14,8 +14,6 @@ from tokenmill.training.planning.sizing import INPUT, expected_at
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.planning.spec import TrainingSpec
 
-__all__ = ["describe_unused_budget", "estimate_duration"]
-
 
 def estimate_duration(
     spec: TrainingSpec, request: EstimateRequest, num_tokens: int, predicted_seconds: float | None

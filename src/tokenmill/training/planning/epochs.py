@@ -29,8 +29,6 @@ from tokenmill.training.samples.source_use import (
 from tokenmill.training.schedules.mixture import Share
 from tokenmill.training.trainer_config import SIZE_INPUT, TrainerConfig
 
-__all__: list[str] = []
-
 # The size of a source with more shards is extrapolated from this many.
 _MAX_LOCAL_SHARDS = 256
 _MAX_REMOTE_SHARDS = 16

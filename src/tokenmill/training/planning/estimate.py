@@ -49,8 +49,6 @@ from tokenmill.training.planning.spec import MEASURED, TrainingConfig, TrainingS
 from tokenmill.training.planning.speed import link_bandwidth, speed_of, strides
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["estimate_training"]
-
 _MEMORY_ROW_TITLES = {
     "parameters": "parameters",
     "gradients": "gradients, float32",

@@ -13,8 +13,6 @@ from dataclasses import replace
 from tokenmill.training.parallel_config import ParallelConfig, Recompute, ShardingKind
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
 
-__all__ = ["MAX_SHARE", "fitted", "usable_bytes"]
-
 MAX_SHARE = 0.92
 """Share of the usable GPU memory that an automatic choice may fill. The rest is for fragmentation."""
 _RESERVED_BYTES = 4_000_000_000

@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.planning.calibration import describe_gpu
 from tokenmill.training.planning.fitting import usable_bytes
 
-__all__ = ["GpuLimits", "gather_gpu_limits", "record_options"]
-
 Options = Mapping[str, int | str]
 """The values that a job runs with for its automatic options, by their dotted key in the config."""
 

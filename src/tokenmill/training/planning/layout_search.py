@@ -19,8 +19,6 @@ from tokenmill.training.parallel_config import ParallelConfig, Recompute, Shardi
 from tokenmill.training.planning.memory import StageMemory, TrainingLayout, memory_of, worst
 from tokenmill.training.planning.speed import Speed, speed_of
 
-__all__: list[str] = []
-
 Pipeline = Literal["1f1b", "afab", "interleaved", "breadth-first"]
 
 _MAX_MICROBATCHES = 512  # per rank and step; the time to simulate a schedule grows with their number

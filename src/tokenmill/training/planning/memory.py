@@ -19,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 
 from tokenmill.models.dtypes import Dtype, bytes_of, dtype_name
+from tokenmill.models.layers.sizes import LocalMicrobatch
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import Chunk, has_own_bucket
@@ -30,7 +31,6 @@ from tokenmill.training.parallel_config import ParallelConfig, ShardingKind
 from tokenmill.training.planning.activations import (
     PEAK_EXPERT_LOAD,
     HeadBytes,
-    LocalMicrobatch,
     block_bytes,
     expert_rows,
     head_bytes,
@@ -48,8 +48,6 @@ from tokenmill.training.planning.model_states import (
     muon_update_bytes,
     unit_bytes,
 )
-
-__all__ = ["TrainingLayout", "message_bytes", "schedule_states"]
 
 MAX_TAPE_SHARE = 0.75
 """Share of the host's free memory that the tensors recorded by the first-step check may take.

@@ -19,21 +19,14 @@ from dataclasses import dataclass
 
 from tokenmill.models.dtypes import Dtype, bytes_of, exact_bytes
 from tokenmill.models.layers.protocol import load_with_torch
-from tokenmill.models.parameter_shapes import (
-    ParameterShard,
-    block_pieces,
-    end_pieces,
-    is_hidden_matrix,
-    mtp_pieces,
-)
+from tokenmill.models.layers.sizes import ParameterShard
+from tokenmill.models.parameter_shapes import block_pieces, end_pieces, is_hidden_matrix, mtp_pieces
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import MAX_ROUND_VALUES, Chunk, RankOf, Shape, divide, has_own_bucket
 from tokenmill.training.optimization.entry import OptimizerEntry, is_expert_stack
 from tokenmill.training.optimization.table import entry_of
 from tokenmill.training.parallel_config import ShardingKind
-
-__all__ = ["ModelStates", "UnitBytes"]
 
 _MUON_COPIES = 5
 """The number of temporaries that Muon may hold at once, each the size of one round of matrices.

@@ -28,8 +28,6 @@ from tokenmill.training.planning.fitting import MAX_SHARE
 from tokenmill.training.planning.job_start import GpuLimits, locate_budget
 from tokenmill.training.torch_setup import allow_varying_sizes
 
-__all__: list[str] = []
-
 _NEXT_SHARES = (0.9, 0.8, 0.6)
 """The new limit after each of the first failures, as a share of the planned peak that failed.
 

@@ -11,8 +11,6 @@ from tokenmill.training.parallel_config import ParallelConfig, check
 from tokenmill.training.planning.spec import TrainingSpec
 from tokenmill.training.schedules.batch import BatchSchedule
 
-__all__ = ["layout_refusal"]
-
 
 def layout_refusal(spec: TrainingSpec, num_ranks: int, *, key: str = "config") -> ConfigError | None:
     """Return the layout error that a training job would raise at its start, or None.

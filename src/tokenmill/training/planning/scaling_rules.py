@@ -23,18 +23,6 @@ from tokenmill.training.optimization.optimizer_config import OptimizerConfig, Pa
 from tokenmill.training.schedules.lr import ScheduleConfig
 from tokenmill.training.trainer_config import BIGRAM_ROWS, TrainerConfig
 
-__all__ = [
-    "MIN_STEPS",
-    "Factors",
-    "TrainingBudget",
-    "flops_of",
-    "seq_len_for",
-    "size_values",
-    "training_for",
-    "vocab_size_for",
-    "with_tokens",
-]
-
 _Law = Sequence[tuple[float, float]]
 """A power law as points (x, value), where x is the compute in FLOPs unless stated otherwise."""
 _WIDTH: _Law = ((1e10, 32), (2e12, 80), (3.5e13, 136), (1e18, 768), (8e21, 4096), (6e23, 8192))

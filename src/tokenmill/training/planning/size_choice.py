@@ -32,19 +32,6 @@ from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.planning.spec import build_spec
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = [
-    "MEASURED_SPEED",
-    "ExpectedTraining",
-    "choose",
-    "expected_training",
-    "guess_flops",
-    "max_threads",
-    "stored_size",
-    "typical_flops",
-    "uses_gpu_here",
-    "write_size",
-]
-
 MEASURED_SPEED = "tokens a second, as measured here"
 """The key of the measured speed among the facts in ``size.json``."""
 _RULES_VERSION = 2

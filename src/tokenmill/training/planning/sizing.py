@@ -44,18 +44,6 @@ from tokenmill.training.planning.size_choice import (
 from tokenmill.training.planning.sizing_config import SizingConfig
 from tokenmill.training.trainer_config import SIZE_INPUT, SIZED_FIELDS, SIZED_SECTIONS, TrainerConfig
 
-__all__ = [
-    "INPUT",
-    "contests_defaults",
-    "expected_at",
-    "planned",
-    "run",
-    "run_vocabulary",
-    "sized",
-    "sized_unless_begun",
-    "with_chosen",
-]
-
 INPUT = SIZE_INPUT
 _OF_THE_MODEL = ("model", "bigram_init_steps")
 """The options in ``size.json`` that are valid only for the model that the file itself chose."""

@@ -7,8 +7,6 @@ from tokenmill.config.values import added, changed, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 
-__all__ = ["SizingConfig"]
-
 
 @dataclass(frozen=True, kw_only=True)
 class SizingConfig:

@@ -27,8 +27,6 @@ from tokenmill.training.schedules.batch import BatchSchedule
 from tokenmill.training.schedules.mixture import Share
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["MEASURED", "TrainingConfig", "TrainingSpec"]
-
 MEASURED = "this"
 """Hardware name that means: measure the machine on which the plan is made."""
 

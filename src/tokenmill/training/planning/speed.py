@@ -35,8 +35,6 @@ from tokenmill.training.planning.model_states import (
     count_states,
 )
 
-__all__ = ["Speed", "speed_of"]
-
 _LAUNCHES = 24  # kernels of a block's forward pass, fused; twice as many in the backward pass
 _BACKWARD_RATIO = 2.0  # a matmul's backward pass is two matmuls, for the gradients of input and weight
 # The efficiencies in hardware files come from published training runs. These four factors give the share of

@@ -12,8 +12,6 @@ from tokenmill.run_folder.listing.file_formats import COMPRESSIONS
 from tokenmill.run_folder.listing.file_types import find_type
 from tokenmill.tokens.usual_sizes import BYTES_PER_TOKEN, COMPRESSED_BYTES_PER_TOKEN
 
-__all__ = ["estimate_file_tokens", "estimate_tokens"]
-
 _MAX_LOCAL_FILES = 1000
 _MAX_REMOTE_FILES = 8  # each takes a request
 

@@ -14,5 +14,3 @@
 >>> SkippedData.parse({"skip_steps": "50,60-62"}).holds(61, range(480, 488))
 True
 """
-
-__all__: list[str] = []

@@ -9,8 +9,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.optimization.guard import INSPECT_DATA
 from tokenmill.training.samples.skipping import SkippedData, format_ranges
 
-__all__ = ["advising_on_data"]
-
 
 @contextlib.contextmanager
 def advising_on_data(

@@ -33,8 +33,6 @@ from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.samples.sources import group_by_folder
 from tokenmill.training.streams import IN_BLOCKS, ShardSpan, build_stream
 
-__all__: list[str] = []
-
 REMOVED = "(removed)"
 """The placeholder for the source and text of a document that was removed after training read it."""
 

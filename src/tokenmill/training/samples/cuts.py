@@ -26,8 +26,6 @@ from tokenmill.run_folder.removals import JOB_SUBFOLDER
 from tokenmill.run_folder.starts import TrainingStart, read_starts
 from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
 
-__all__: list[str] = []
-
 _ACCEPTED = f"{JOB_SUBFOLDER}/accepted.json"
 
 

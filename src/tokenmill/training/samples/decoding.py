@@ -15,8 +15,6 @@ from tokenmill.tokens.special import END_TOKEN, PIECES_NAME, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 from tokenmill.training.samples.job_files import read_inputs
 
-__all__: list[str] = []
-
 
 def find_tokenizer(folder: JobFolder, sha256: str) -> Tokenizer | None:
     """Return the tokenizer with this digest among the inputs of a job and of the jobs that lead to it."""

@@ -21,8 +21,6 @@ from tokenmill.training.samples.job_files import read_inputs
 from tokenmill.training.samples.positions import build_mixture
 from tokenmill.training.samples.source_use import SourceKey, SourceUse, count_tokens, identify, report_sources
 
-__all__: list[str] = []
-
 
 def report_epochs(task: Task, num_steps: int, sizes: Mapping[str, int]) -> None:
     """Add the table of sources and their epochs to the report of a finished training job.

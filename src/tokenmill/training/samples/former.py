@@ -16,8 +16,6 @@ from tokenmill.errors import FormatError
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.samples.cuts import find_cuts
 
-__all__: list[str] = []
-
 
 class UncutShard:
     """A view of a token shard as it was before some documents were removed from it.

@@ -30,8 +30,6 @@ from tokenmill.training.samples.job_files import (
 from tokenmill.training.samples.skipping import SkippedData
 from tokenmill.training.schedules.batch import BatchSchedule
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class Rollback:

@@ -15,8 +15,6 @@ from tokenmill.run_folder.files.checkpoint_index import (
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class KeptCheckpoint:

@@ -24,7 +24,6 @@ from tokenmill.training.samples.skipping import SkippedData, format_ranges
 if TYPE_CHECKING:
     from tokenmill.training.samples.losses import SampleScorer
 
-__all__ = ["SampleLookup", "SampleQuery"]
 
 _Scores = Sequence[tuple[float, int]]
 """For each document of a sample: the sum of its losses, and the number of its labels."""

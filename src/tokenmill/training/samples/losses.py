@@ -20,8 +20,6 @@ from tokenmill.parallel.devices import choose_device
 from tokenmill.training.samples.corpus import TrainedSample
 from tokenmill.training.samples.job_files import KeptCheckpoint
 
-__all__: list[str] = []
-
 
 class SampleScorer:
     """A checkpoint's model, loaded in the dtype of its weights to score samples.

@@ -24,8 +24,6 @@ from tokenmill.tokens.shards import TokenSource
 from tokenmill.tokens.shuffling import SourceOrder
 from tokenmill.training.schedules.mixture import mixture_stages
 
-__all__: list[str] = []
-
 SOURCE_OFFSETS = "source_offsets"
 """Key of the counter that holds the non-zero offsets by source, in checkpoints and ``starts.json``."""
 SOURCE_TOKENS = "source_tokens"

@@ -30,8 +30,6 @@ from tokenmill.training.samples.job_files import list_checkpoints, read_inputs
 from tokenmill.training.samples.positions import find_block_size
 from tokenmill.training.samples.skipping import SkippedData, format_ranges
 
-__all__: list[str] = []
-
 Documents = Mapping[str, Set[int]]
 """The indices of documents within each shard, by the shard's URL with links resolved."""
 

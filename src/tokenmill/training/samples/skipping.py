@@ -15,8 +15,6 @@ from typing import Any
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.files.checkpoint_index import State
 
-__all__ = ["SKIP_OPTIONS", "SkippedData", "format_ranges", "parse_ranges"]
-
 SKIP_OPTIONS = ("skip_steps", "skip_samples")
 
 

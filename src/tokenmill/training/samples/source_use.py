@@ -12,8 +12,6 @@ from tokenmill.executors.planning.estimate import EstimateTable, JobEstimate
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.mixture import StagedMixture
 
-__all__: list[str] = []
-
 TITLE = "Sources and how often they are read"
 SourceKey = frozenset[str]
 """The identity of a source across jobs: the URLs of its files, or a name if it has no files yet."""

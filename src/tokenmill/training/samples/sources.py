@@ -15,8 +15,6 @@ from tokenmill.errors import InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.run_folder.jobs.job import Piece, Task
 
-__all__ = ["by_folder", "folders_as_inputs", "group_by_folder"]
-
 
 def by_folder(task: Task, name: str) -> dict[str, tuple[Piece, ...]]:
     """Group the files of a task's input by folder. Files outside any folder get the input's name."""

@@ -6,5 +6,3 @@ for a larger budget.
 
 No module here imports torch until a training run starts.
 """
-
-__all__: list[str] = []

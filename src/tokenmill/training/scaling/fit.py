@@ -23,8 +23,6 @@ from tokenmill.training.planning.size_choice import write_size
 from tokenmill.training.scaling.ladder import MIN_BUDGETS, sizes_of
 from tokenmill.training.scaling.laws import Law, fit_loss, fit_power, lowest_point
 
-__all__ = ["LadderFitConfig", "run"]
-
 _Row = Mapping[str, Any]
 _LABELS = {
     "loss": "held-out loss",

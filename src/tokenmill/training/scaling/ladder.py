@@ -20,8 +20,6 @@ from tokenmill.tokens.shards import open_shards
 from tokenmill.training.planning.scaling_rules import Factors, TrainingBudget, flops_of, training_for
 from tokenmill.training.trainer_config import TrainerConfig
 
-__all__ = ["LadderConfig", "run", "sizes_of"]
-
 _VARIATION_FACTORS = {"learning_rate": 2.0, "batch_size": 2.0, "width": 1.4}
 """Factor by which each quantity is raised and lowered."""
 MIN_BUDGETS = 3

@@ -13,8 +13,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Law", "fit_loss", "fit_power", "lowest_point"]
-
 _Floats = NDArray[np.float64]
 _NUM_DRAWS = 1000
 # The minimum noise of the simulated results, relative to their size.

@@ -16,8 +16,6 @@ from fractions import Fraction
 
 from tokenmill.errors import ConfigError
 
-__all__ = ["BatchSchedule", "BatchStage", "StepSamples"]
-
 _UNITS = {"K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
 
 

@@ -16,16 +16,6 @@ from tokenmill.config.values import ByName, added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.batch import BatchSchedule
 
-__all__ = [
-    "CustomShape",
-    "Decay",
-    "LearningRateSchedule",
-    "ScheduleConfig",
-    "Shape",
-    "interpolate",
-    "learning_rate",
-]
-
 Shape = Literal["cosine", "linear", "wsd", "constant", "inverse_sqrt"]
 _NUM_CHECKED_POINTS = 100
 """Number of points at which a custom shape is checked before training starts."""

@@ -14,8 +14,6 @@ from collections.abc import Mapping
 from tokenmill.errors import ConfigError
 from tokenmill.training.schedules.batch import parse_tokens
 
-__all__ = ["Share", "mixture_stages"]
-
 Share = float | str
 """The weight of an input: a number, or a schedule such as ``0:0.9 8B:0.6``."""
 

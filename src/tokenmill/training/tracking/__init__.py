@@ -6,5 +6,3 @@ steps in memory, and one ``sender`` thread for each tracker passes them to its c
 A client reports the last step that its tracker has, and is sent the history after that step. So a restart, an
 outage and ``tokenmill sync`` are all handled in the same way.
 """
-
-__all__: list[str] = []

@@ -25,8 +25,6 @@ from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.reporting.telemetry import Number
 from tokenmill.training.tracking.target import TrackerTarget
 
-__all__: list[str] = []
-
 Ending = Literal["complete", "stopped", "failed", "running", "superseded"]
 """The state in which a job leaves its run in a tracker. A rollback leaves it as superseded."""
 NO_STEP = -1

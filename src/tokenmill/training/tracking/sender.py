@@ -14,8 +14,6 @@ from collections.abc import Callable, Sequence
 
 from tokenmill.training.tracking.clients import Ending, TrackedStep, TrackerClient
 
-__all__: list[str] = []
-
 _BATCH_STEPS = 50
 _FIRST_PAUSE_SECONDS = 2.0
 _MAX_PAUSE_SECONDS = 300.0

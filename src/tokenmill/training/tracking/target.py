@@ -21,8 +21,6 @@ from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
 
-__all__ = ["TrackerTarget", "check_destination", "check_package", "find_target", "own_trackers"]
-
 _ROLLBACKS_FILE = "tracker_rollbacks.json"
 
 

@@ -19,8 +19,6 @@ from tokenmill.training.tracking.clients import CLIENTS, NO_STEP, Ending, Tracke
 from tokenmill.training.tracking.sender import Sender
 from tokenmill.training.tracking.target import TrackerTarget, find_target, record_rollback
 
-__all__ = ["TrackedJob", "send_steps", "track_job"]
-
 _END_SECONDS = {"complete": 60.0, "failed": 10.0, "stopped": 10.0}
 """Seconds that an attempt waits for its trackers when it ends, by the way it ends.
 

@@ -4,5 +4,3 @@
 
 The job ``tasks`` writes the rows of all environments. Each row names the environment in which it is run.
 """
-
-__all__: list[str] = []

@@ -13,8 +13,6 @@ from tokenmill.alignment.reinforcement.mixture.reasoning_gym_adapter import Reas
 from tokenmill.alignment.reinforcement.mixture.verifiers_adapter import VerifiersAdapter
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 Member = CustomAgent | CustomTools | VerifiersAdapter | OpenEnvAdapter | ReasoningGymAdapter
 
 

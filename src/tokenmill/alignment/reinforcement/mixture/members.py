@@ -17,8 +17,6 @@ from tokenmill.alignment.reinforcement.multi_turn.agents import AgentFunction, l
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, TrainingError
 
-__all__: list[str] = []
-
 NAME_COLUMN = "environment"
 KEY_COLUMN = "task_key"
 """Column with a key that is the same for identical tasks, so that they are held out together."""

@@ -30,8 +30,6 @@ from tokenmill.errors import ConfigError, ContextLengthError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
 
-__all__: list[str] = []
-
 _EXTRA = "openenv"
 _TOOL_ACTIONS = ("Action", "CallToolAction", "ListToolsAction")
 """Titles of the action schema on servers that take MCP tool calls."""

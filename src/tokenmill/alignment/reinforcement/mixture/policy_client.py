@@ -7,8 +7,6 @@ from tokenmill.alignment.reinforcement.multi_turn.agents import AgentEndpoint
 from tokenmill.base.extras import optional
 from tokenmill.errors import ContextLengthError, TrainingError
 
-__all__: list[str] = []
-
 
 def open_client(extra: str) -> Any:
     """Return an asynchronous httpx client for the policy's loopback server.

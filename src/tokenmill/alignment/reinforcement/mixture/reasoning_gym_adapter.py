@@ -37,8 +37,6 @@ from tokenmill.errors import ConfigError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_TASKS
 
-__all__: list[str] = []
-
 # Matches calls that evaluate text: the built-in eval and exec, and SymPy's parse_expr and sympify.
 _RUNS_CODE = re.compile(r"(?<![\w.])(eval|exec)\(|\b(parse_expr|sympify)\(")
 _NEVER_RUN_ANSWERS = {

@@ -27,8 +27,6 @@ from tokenmill.base.child_python import same_path_command
 from tokenmill.base.extras import optional
 from tokenmill.errors import TrainingError
 
-__all__: list[str] = []
-
 EXTRA = "reasoning-gym"
 MAX_SCORING_SECONDS = 5
 MAX_GENERATING_SECONDS = 300

@@ -24,13 +24,12 @@ from tokenmill.alignment.reinforcement.mixture.members import (
     hash_task,
 )
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import ReaderConfig, account_of, report_reading
+from tokenmill.data.readers import ReaderConfig
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
-
-__all__: list[str] = []
 
 MAX_ROWS = 5_000_000
 _INPUT = "problems"

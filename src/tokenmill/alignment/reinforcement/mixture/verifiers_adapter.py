@@ -34,8 +34,6 @@ from tokenmill.errors import ConfigError, TokenmillError, TrainingError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_TASKS, lower_limit
 
-__all__: list[str] = []
-
 _ENDLESS_TASKS = 2000
 """Number of tasks taken from an unbounded taskset if ``num_tasks`` is 0."""
 _NO_VARIABLE = "TOKENMILL_HAS_NO_KEY_HERE"

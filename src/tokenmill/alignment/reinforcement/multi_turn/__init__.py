@@ -4,5 +4,3 @@ An episode comes from ``tool_episodes``, or from ``agent_episodes`` if an agent 
 ``agent_server``. ``plays`` builds the episodes of a batch, ``episode_pool`` runs them concurrently, and
 ``trajectories`` holds their results. ``calls`` runs their custom code with a time limit.
 """
-
-__all__: list[str] = []

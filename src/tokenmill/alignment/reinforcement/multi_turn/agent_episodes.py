@@ -43,8 +43,6 @@ from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.chat.turns import ids_after_turn, num_shared
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _OVERRIDDEN = (
     "temperature",
     "top_p",

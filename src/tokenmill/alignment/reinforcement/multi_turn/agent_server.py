@@ -25,8 +25,6 @@ from tokenmill.inference.api.bodies import ChatRequest
 from tokenmill.inference.api.reading import read_body
 from tokenmill.serving.protocol import error_response, event, json_response, parse_json
 
-__all__: list[str] = []
-
 _KEEP_ALIVE_SECONDS = 3600
 """Timeout for idle connections. It is long, since closing one just as a client reuses it fails a request."""
 _SHUTDOWN_SECONDS = 1

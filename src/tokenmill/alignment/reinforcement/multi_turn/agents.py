@@ -15,8 +15,6 @@ from tokenmill.base.extras import optional
 from tokenmill.config.custom import import_custom
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 MODEL_NAME = "policy"
 KEY_HEADER = "api-key"
 """Header for the episode's key if a client uses ``Authorization`` itself. Azure's API has the same name."""

@@ -23,8 +23,6 @@ from typing import Any, Self, TypeVar
 from tokenmill.errors import TrainingError
 from tokenmill.evaluation.grading.rewards import find_event_loop
 
-__all__: list[str] = []
-
 _POLL_SECONDS = 0.2
 _GRACE_SECONDS = 1.0
 """Time that an interrupted call gets for its ``finally`` blocks."""

@@ -20,8 +20,6 @@ from typing import NamedTuple, Protocol, Self
 from tokenmill.alignment.examples import Answer
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import Trajectory
 
-__all__: list[str] = []
-
 _IDLE_SECONDS = 1.0
 """Maximum wait for a new turn, so that the model's other ranks do not time out meanwhile."""
 

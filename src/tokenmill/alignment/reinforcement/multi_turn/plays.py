@@ -22,8 +22,6 @@ from tokenmill.alignment.reinforcement.multi_turn.tool_episodes import ToolEpiso
 from tokenmill.alignment.reinforcement.multi_turn.trajectories import Row, Trajectory
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.alignment")
 
 

@@ -35,8 +35,6 @@ from tokenmill.tokens.chat.turns import ids_after_turn
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__: list[str] = []
-
 _MAX_CHARACTERS_PER_TOKEN = 64
 """Tool results with more characters than this per free token count as too long, and are not tokenized."""
 _log = logging.getLogger("tokenmill.alignment")

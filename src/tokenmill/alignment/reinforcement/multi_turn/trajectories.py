@@ -24,8 +24,6 @@ from tokenmill.alignment.reinforcement.multi_turn.calls import CallTimeoutError
 from tokenmill.config.custom import find_user_line
 from tokenmill.errors import TrainingError
 
-__all__: list[str] = []
-
 COLUMN = "_episodes"
 """Column of an ``Example`` that holds the records of its episodes."""
 TOOL_TIMEOUT = "tool_timeout"

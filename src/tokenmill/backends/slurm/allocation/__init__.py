@@ -11,5 +11,3 @@ both into the driver's executor. ``admission`` has its checks before a run start
 ``progress`` determines whether the allocation has saved any work, and ``requeue`` then puts its SLURM job
 back into the queue.
 """
-
-__all__: list[str] = []

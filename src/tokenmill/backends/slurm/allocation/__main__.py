@@ -29,8 +29,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.driver")
 
 

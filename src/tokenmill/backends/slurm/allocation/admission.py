@@ -7,15 +7,14 @@ from dataclasses import replace
 from tokenmill.backends.slurm.admission import check_images, check_shared_folder
 from tokenmill.backends.slurm.scripts.mounts import host_view
 from tokenmill.errors import InputError
+from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor
-from tokenmill.executors.planning.forecast import Forecast, JobSize, granted_resources
+from tokenmill.executors.planning.forecast import Forecast, granted_resources
 from tokenmill.executors.planning.groups import list_pairs
 from tokenmill.executors.refusals import RunCheck, RunRequest
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job
-
-__all__: list[str] = []
 
 
 def check_files(request: RunRequest, site: Site, check: RunCheck) -> None:

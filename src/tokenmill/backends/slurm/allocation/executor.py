@@ -49,8 +49,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _MIN_WIDTH_SHARE = 0.75
 """An array job waits for other arrays until it can start this fraction of its possible tasks.
 

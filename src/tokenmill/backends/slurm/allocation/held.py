@@ -23,8 +23,6 @@ from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 _NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=(\S+) Mem=(\d+) GRES=(\S*)", re.MULTILINE)
 """A line of ``scontrol --details show job`` with the resources on a set of nodes."""
 _GAP_SECONDS = 5.0

@@ -15,8 +15,6 @@ from tokenmill.run_folder.reading import list_sibling_folders, read_run
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.starts import read_starts
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class _Baseline:

@@ -28,8 +28,6 @@ from tokenmill.base.environment import variable
 from tokenmill.errors import SubmissionError, TokenmillError
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 MAX_REQUEUES_FOR_NEW_WORK = 5
 """Number of restarts after which work that was started from scratch no longer counts as progress.
 

@@ -41,8 +41,6 @@ from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.clock import AwakeClock
 
-__all__: list[str] = []
-
 _KEPT_VARIABLE_PREFIXES = ("SLURM_CONF", "SLURM_JOB_", "SLURM_JWT", "SLURM_MPI_TYPE", "SLURM_NETWORK")
 """Prefixes of the SLURM variables that are passed on to srun.
 

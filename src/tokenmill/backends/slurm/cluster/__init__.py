@@ -6,5 +6,3 @@
 - ``dependents``: cancels the jobs that are queued behind a gang job that stops early.
 - ``surplus``: cancels the pending tasks of a finished job, and releases the jobs queued behind them.
 """
-
-__all__: list[str] = []

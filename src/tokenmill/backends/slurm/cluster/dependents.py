@@ -12,8 +12,6 @@ from tokenmill import storage
 from tokenmill.backends.slurm.commands.client import OWN_JOBS, run_client
 from tokenmill.errors import SubmissionError
 
-__all__: list[str] = []
-
 _log = logging.getLogger("tokenmill.worker")
 
 

@@ -36,8 +36,6 @@ from tokenmill.run_folder.evidence.failures import memory_cap, time_cap
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import GangPart, Resources
 
-__all__ = ["MEGABYTE", "ClusterFacts", "Fields", "PartitionLimits", "count_gpus"]
-
 MEGABYTE = 1 << 20
 Fields = dict[str, str]
 """One row of a SLURM program's output, as values by field name."""

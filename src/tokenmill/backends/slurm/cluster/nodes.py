@@ -24,8 +24,6 @@ from tokenmill.backends.slurm.scripts.script import part_sites, parts_of
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 
 def node_size(site: Site, cluster: ClusterFacts, resources: Resources) -> NodeSize:
     """Return the size of a job's nodes, from the site's settings or else from SLURM.

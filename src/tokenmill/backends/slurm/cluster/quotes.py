@@ -39,8 +39,6 @@ from tokenmill.executors.waiting.submissions import STATUS_SECONDS
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 
 def quote_script(
     script: str, resources: Resources | None, site: Site, cluster: ClusterFacts, *, is_least: bool = False

@@ -23,8 +23,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.reporting.units import counted
 
-__all__ = ["choose_tasks_per_node", "count_needed_nodes", "find_partitions", "with_shape"]
-
 ASSUMED_GPUS_PER_NODE = 8
 """GPUs per node if neither SLURM nor the site says. NVIDIA HGX and AMD Instinct boards have 8."""
 

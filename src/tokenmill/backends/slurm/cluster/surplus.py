@@ -34,8 +34,6 @@ from tokenmill.run_folder.files.locks import AdvisoryLock
 from tokenmill.run_folder.files.paths import has_manifest, is_run
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _LOCK_POLL_SECONDS = 0.02
 """Poll interval for the lock. It is short, since a driver that submits many arrays frees it only briefly."""
 _MAX_QUERIES = 5

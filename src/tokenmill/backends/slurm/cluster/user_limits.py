@@ -20,8 +20,6 @@ from tokenmill.base.quantities import parse_duration
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.site import Site
 
-__all__: list[str] = []
-
 JOBS = "jobs"
 """A pseudo-TRES of which every job takes one. Its count is jobs, and its minutes are wall time."""
 STATED_QUEUE = "max_queued_jobs"

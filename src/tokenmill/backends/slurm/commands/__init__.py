@@ -8,5 +8,3 @@
 - ``unattended`` polls the queue for a run that has no driver.
 - ``accounting`` queries slurmdbd for a run's bill.
 """
-
-__all__: list[str] = []

@@ -14,8 +14,6 @@ from tokenmill.backends.slurm.commands.client import run_client
 from tokenmill.backends.slurm.commands.headers import read_token
 from tokenmill.executors.sites.billing import AccountedJobs, AccountedTime
 
-__all__: list[str] = []
-
 _ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "DEADLINE", "BOOT_FAIL", "REVOKED"}
 """The states of a job that has ended for good."""
 _INTERRUPTED = {"PREEMPTED", "NODE_FAIL", "REQUEUED"}

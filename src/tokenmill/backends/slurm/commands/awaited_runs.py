@@ -27,8 +27,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest, is_run, locate_run_file
 from tokenmill.run_folder.reading import driver_of, excused_jobs, folders_of, read_run
 
-__all__: list[str] = []
-
 _WAITING_STATES = {"PENDING", "COMPLETING", "REQUEUED", "REQUEUE_HOLD", "SPECIAL_EXIT"}
 """States of a job between two starts. A job that ends permanently also passes through COMPLETING."""
 _STARTED_STATES = {"CONFIGURING", "RUNNING", "SUSPENDED", "SIGNALING", "RESIZING"}

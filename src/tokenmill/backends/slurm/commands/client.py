@@ -30,8 +30,6 @@ from tokenmill.executors.task_process import environment
 from tokenmill.executors.waiting.reasons import FULL_QUEUE, find_wait_cause
 from tokenmill.run_folder.files.events import warn_once
 
-__all__ = ["cancel_jobs", "check_programs", "run_client", "submit"]
-
 PROGRAMS = ("sbatch", "squeue", "scancel", "scontrol")
 OWN_JOBS = ("squeue", "--me", "--all", "--noheader")
 """The squeue command for the user's jobs. ``--all`` adds hidden partitions and federated clusters."""

@@ -12,8 +12,6 @@ import re
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 
-__all__: list[str] = []
-
 _cluster: ContextVar[str] = ContextVar("cluster", default="")
 
 

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 
 from tokenmill.base.environment import variable
 
-__all__: list[str] = []
-
 NEXT_COMPONENT = "\n#SBATCH hetjob\n"
 """The line that separates the components of a heterogeneous job in a batch script."""
 _FLAG = re.compile(r"^#SBATCH --([\w-]+)(?:='?(.*?)'?)?$", re.MULTILINE)

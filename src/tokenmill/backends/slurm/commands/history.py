@@ -14,8 +14,6 @@ from tokenmill import storage
 from tokenmill.backends.slurm.commands.headers import parse_headers
 from tokenmill.executors.launch import Launch
 
-__all__: list[str] = []
-
 _INCIDENTAL = (
     "job-name",
     "comment",

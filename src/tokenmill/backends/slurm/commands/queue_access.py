@@ -10,8 +10,6 @@ from tokenmill.backends.slurm.commands.queue_view import QueueView, share_query
 from tokenmill.backends.slurm.commands.queued import nodes_of_partitions
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueueAnswer, Submission
 
-__all__: list[str] = []
-
 
 class SlurmQueue:
     """The queue operations of the SLURM executor that need no site file, so any user can call them."""

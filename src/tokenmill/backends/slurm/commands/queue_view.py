@@ -23,8 +23,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.waiting.submissions import STATUS_SECONDS, QueuedJob, Submission
 from tokenmill.storage.sharing import user_name
 
-__all__ = ["QueueView", "jobs_command", "share_query"]
-
 
 def _is_known_user(name: str) -> bool:
     try:

@@ -15,8 +15,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.nodes.exclusions import affordable
 from tokenmill.executors.sites.hostlist import expand_hostlist
 
-__all__ = ["PartitionNodes", "controller_nodes", "nodes_of_partitions", "update_exclusions"]
-
 _UNAVAILABLE = re.compile(r"down|drain|fail|inval|\*")
 """States in sinfo(1); an asterisk marks a node that does not respond."""
 _log = logging.getLogger("tokenmill.slurm")

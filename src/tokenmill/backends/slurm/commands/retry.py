@@ -18,8 +18,6 @@ from tokenmill.executors.waiting.episodes import WaitEpisode, refusal_pause_seco
 from tokenmill.executors.waiting.submissions import controllers_of
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 _REQUEUE_SECONDS = 120
 """SLURM's own delay before a requeued job restarts, while its old credential expires. Never shorten it."""
 _REQUEUE_REFUSALS = 2

@@ -13,8 +13,6 @@ from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job, Resources
 
-__all__: list[str] = []
-
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _Subject = TypeVar("_Subject", Launch, Job)
 

@@ -18,8 +18,6 @@ from tokenmill.executors.waiting.reasons import (
 )
 from tokenmill.run_folder.evidence.failures import state_class
 
-__all__ = ["reports_out_of_memory"]
-
 _OUT_OF_MEMORY = re.compile(rb"oom.kill event|task \d+: Out Of Memory|[Ee]xceeded (job |step )?memory limit")
 _LOG_BYTES = 1 << 20
 

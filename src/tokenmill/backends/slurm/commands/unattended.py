@@ -23,8 +23,6 @@ from tokenmill.run_folder.files.events import count_events
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, folders_of
 
-__all__: list[str] = []
-
 _SEND_SECONDS = 20.0
 _CONTROLLERS = ""
 """The job name under which the wait of a run's controllers is recorded."""

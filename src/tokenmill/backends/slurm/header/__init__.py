@@ -7,5 +7,3 @@
 A dry run with ``--batch-script FILE`` plans for the ``PlannedAllocation``, and ``files`` checks the paths in
 the header. The SLURM executor uses ``trial`` for the scripts that it writes itself.
 """
-
-__all__: list[str] = []

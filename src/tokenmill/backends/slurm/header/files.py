@@ -10,8 +10,6 @@ import shlex
 from tokenmill.backends.slurm.header.reading import BatchHeader, HeaderOption
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _FIRST_VERSION_THAT_CREATES_FOLDERS = "23.02"
 
 

@@ -5,8 +5,6 @@ The lists cover SLURM 22.05 to 26.05. See the sections OPTIONS and INPUT ENVIRON
 
 import difflib
 
-__all__: list[str] = []
-
 SWITCHES = frozenset(
     """
     consolidate-segments contiguous external help hold ignore-pbs no-requeue overcommit oversubscribe parsable

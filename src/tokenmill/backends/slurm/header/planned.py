@@ -28,8 +28,6 @@ from tokenmill.executors.sites.command_line import with_options
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.reporting import units
 
-__all__: list[str] = []
-
 _PLACE_OPTIONS = frozenset({"partition", "account", "qos", "clusters"})
 _PATH_OPTIONS = frozenset({"output", "error", "chdir"})
 _THREADS_PER_CORE = 2

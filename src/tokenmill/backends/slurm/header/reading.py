@@ -16,8 +16,6 @@ from tokenmill.base.environment import variable
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.flags import MEMORY
 
-__all__: list[str] = []
-
 _PREFIX = "#SBATCH"
 _LOOKALIKE = re.compile(r"\s*#([\s!]*[SBATCH]{4,7}|(?i:sbatch))\s+-")
 """A comment that was probably meant as a directive. ``##SBATCH`` is the usual way to turn one off."""

@@ -10,8 +10,6 @@ from tokenmill.backends.slurm.header.reading import BatchHeader
 from tokenmill.base.quantities import parse_size
 from tokenmill.errors import ConfigError
 
-__all__: list[str] = []
-
 _COUNT = (r"\d+", "a whole number")
 _SIZE = (r"(?i)\d+([KMGT]B?)?", "a whole number with K, M, G or T, such as 64G")
 _GPUS = (r"([\w.-]+:)?\d+(,([\w.-]+:)?\d+)*", "a number, or a type and a number such as a100:4")

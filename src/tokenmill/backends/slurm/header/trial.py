@@ -17,8 +17,6 @@ from tokenmill.executors.sites.hostlist import expand_hostlist
 from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _START = re.compile(r"using (\d+) processors on nodes (\S+) in partition (\S+)")
 _NO_NODES = re.compile(
     r"node configuration is not available|partition configuration not available|nodes are busy"

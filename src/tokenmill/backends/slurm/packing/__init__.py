@@ -9,5 +9,3 @@
 ``choice`` decides whether and how to pack, and ``pool`` starts the worker pool (``backends.pool``) on one
 node.
 """
-
-__all__: list[str] = []

@@ -35,8 +35,6 @@ from tokenmill.run_folder.evidence.failures import memory_cap
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import GangPart, Resources
 
-__all__: list[str] = []
-
 _ANY_BYTES = 2**62
 """A memory size in bytes that is large enough to act as no limit."""
 

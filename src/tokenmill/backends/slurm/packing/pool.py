@@ -28,8 +28,6 @@ from tokenmill.executors.machine_gpus import GpuIds, share, visible_gpus
 from tokenmill.executors.stop import Stop
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGWINCH)
 _NO_PRELOAD = "--no-preload"
 _log = logging.getLogger("tokenmill.worker")

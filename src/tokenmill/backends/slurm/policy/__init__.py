@@ -1,3 +1,1 @@
 """The rules that keep a run's jobs and controllers within the user's limits on a cluster."""
-
-__all__: list[str] = []

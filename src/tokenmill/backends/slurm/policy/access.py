@@ -30,8 +30,6 @@ from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job
 
-__all__: list[str] = []
-
 
 class Charge(NamedTuple):
     """The account and QOS that a job is billed to. An empty string means the default."""

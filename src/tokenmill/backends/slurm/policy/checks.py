@@ -23,8 +23,6 @@ from tokenmill.backends.slurm.policy.requests import (
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _NODE_KEYS = ("cluster", "partition", "constraint", "flags")
 """Site keys that determine which nodes a job runs on."""
 _UNITS = {

@@ -26,8 +26,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.waiting.reasons import find_wait_cause
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _SHARED_LIMIT = re.compile(r"Max\w+Per(User|Account)|AssocMaxJobs|(QOS|Assoc)Grp")
 """Matches the pending reasons in ``squeue`` that name a limit shared with the user's other jobs."""
 

@@ -21,8 +21,6 @@ from tokenmill.executors.sites.billing import GPU, parse_tres
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 
 def choose_cores(job: Job, site: Site, cluster: ClusterFacts) -> int:
     """Return the number of cores for one task of a GPU job.

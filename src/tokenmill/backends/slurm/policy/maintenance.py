@@ -29,8 +29,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import TIME_MIN_JSON
 from tokenmill.run_folder.files.events import warn_once
 
-__all__: list[str] = []
-
 _MIN_NOTICES = 5
 """The shortest useful time limit, as a multiple of the site's ``signal_seconds``.
 

@@ -19,8 +19,6 @@ from tokenmill.executors.sites.flags import GPUS, MEMORY, canonical_name
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job
 
-__all__: list[str] = []
-
 _SITE_KEYS = {"cpus": "cores_per_node", "gpus": "gpus_per_node", "memory_bytes": "memory_bytes_per_node"}
 
 

@@ -25,8 +25,6 @@ from tokenmill.backends.slurm.scripts.script import header_line, list_needs, par
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Job, Resources
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class TresRequest:

@@ -54,8 +54,6 @@ from tokenmill.executors.waiting.submissions import QueueAnswer
 from tokenmill.run_folder.files.events import Event, record_event, warn_once
 from tokenmill.run_folder.jobs.job import Job, Resources
 
-__all__: list[str] = []
-
 _BLOCKED_POLLS = 5
 """Number of polls with the same pending reason before a controller makes way for the job.
 

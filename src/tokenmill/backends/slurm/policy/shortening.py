@@ -24,8 +24,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.executors.stop import TIME_MIN_JSON
 from tokenmill.executors.waiting.submissions import QueueAnswer, QueuedJob
 
-__all__: list[str] = []
-
 _CHECK_POLLS = 6
 """Number of driver polls between two checks of the reservations."""
 _MIN_CHECK_SECONDS = 5.0

@@ -15,8 +15,6 @@ from tokenmill.config.values import Place
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.sites.site import Site
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class SiteOrigin:

@@ -28,8 +28,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Job, Resources
 from tokenmill.run_folder.jobs.ports import role_of_entry
 
-__all__ = ["describe_excess_time"]
-
 _MAX_OVERRIDES = 3
 """Maximum number of ``--set`` options to suggest. For more jobs, editing the site file is shorter."""
 

@@ -5,5 +5,3 @@
 - ``script`` builds the script of a launch. ``command`` has the pieces that start pools and supervisors.
 - ``mounts`` finds the folders that a container needs, and ``container_faults`` explains failed starts.
 """
-
-__all__: list[str] = []

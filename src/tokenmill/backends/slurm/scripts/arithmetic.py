@@ -13,8 +13,6 @@ from typing import Any
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 MAX_DEFAULT_WORKERS = 20_000
 """Maximum workers of a job that sets no number of tasks. They all write leases to one file system."""
 _MIN_FILL_SHARE = 0.85

@@ -9,8 +9,6 @@ from collections.abc import Sequence
 
 from tokenmill.backends.slurm.scripts.arithmetic import Packing
 
-__all__: list[str] = []
-
 # A script may start a run's frozen code from an earlier release, so it uses the module names that all
 # releases know.
 POOL_MODULE = "tokenmill.executors.backends.slurm.packing.pool"

@@ -17,8 +17,6 @@ from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.evidence.earlier import OTHER_IMAGE_MESSAGE
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["check_last_start", "image_error"]
-
 _MAX_LOGS = 8
 _MAX_LOG_BYTES = 1 << 16
 

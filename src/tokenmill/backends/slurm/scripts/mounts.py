@@ -42,8 +42,6 @@ from tokenmill.run_folder.listing.locations import list_input, read_pin
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of
 
-__all__ = ["host_view", "mounts_of"]
-
 MAX_MOUNTS = 64
 """Above this number, the deepest mounts are replaced by their parents. Each mount slows every start."""
 _MAX_SIBLINGS = 8

@@ -18,8 +18,6 @@ from tokenmill.executors.sites.flags import MEMORY, Flags, override_flags, with_
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Resources
 
-__all__: list[str] = []
-
 _JOINED_FLAGS = ("exclude", "dependency")
 """Flags whose values from tokenmill and from the site are joined rather than overridden."""
 

@@ -46,7 +46,6 @@ from tokenmill.backends.slurm.scripts.request import (
     flags_of,
     part_flags,
     request_flags,
-    with_site,
 )
 from tokenmill.base.child_python import python_command
 from tokenmill.base.environment import NETWORK_INTERFACE
@@ -63,19 +62,6 @@ from tokenmill.executors.sites.expansion import export_lines, original_lines
 from tokenmill.executors.sites.flags import GPUS, Flags, canonical_name
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Resources
-
-__all__ = [
-    "NAME_PREFIX",
-    "Flags",
-    "LaunchChunk",
-    "chunks_of",
-    "escaped",
-    "exported",
-    "flags_of",
-    "header_line",
-    "setup_lines",
-    "with_site",
-]
 
 NAME_PREFIX = "tokenmill"
 _JOB_WIDE_FLAGS = (

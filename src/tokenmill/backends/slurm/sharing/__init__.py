@@ -8,5 +8,3 @@ When a group is submitted, each of its jobs gets a placeholder launch that has n
 allocation's token. The run's driver, its controllers, ``tokenmill status`` and ``tokenmill cancel`` thus find
 the allocation in the same way as any other launch.
 """
-
-__all__: list[str] = []

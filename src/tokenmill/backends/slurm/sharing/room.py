@@ -11,8 +11,6 @@ from tokenmill.backends.slurm.cluster.shape import choose_tasks_per_node
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize
 from tokenmill.run_folder.jobs.job import Resources
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True)
 class NodeShare:

@@ -30,8 +30,6 @@ from tokenmill.executors.sites.expansion import with_reset
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart
 
-__all__: list[str] = []
-
 _CHUNK = LaunchChunk(number=0, first_task=0, num_tasks=1, is_single=True)
 _SITE_KEYS = (
     *("name", "setup", "variables", "environment", "secrets", "network_interface", "python", "container"),

@@ -49,8 +49,6 @@ from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _DRIVER_BYTES = 250_000_000
 """Memory that is added to each node's request for the allocation's own driver."""
 _MAX_IDLE_ALLOCATIONS = 2

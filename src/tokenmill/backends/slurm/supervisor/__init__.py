@@ -21,5 +21,3 @@ the job has no attempts left. The job's next queued segment or the run's driver 
 - ``driver_watch``: replaces a driver that has died, for example with its login node.
 - ``host_watch``: an srun step that detects the loss of the batch host.
 """
-
-__all__: list[str] = []

@@ -21,17 +21,6 @@ from tokenmill.errors import SubmissionError
 from tokenmill.executors.gangs.fabric import find_fabric
 from tokenmill.executors.sites.hostlist import expand_hostlist
 
-__all__ = [
-    "NO_FOLDER",
-    "OVERLAP",
-    "Allocation",
-    "check_nodes",
-    "find_first_exits",
-    "is_terminating",
-    "read_log",
-    "size_of_log",
-]
-
 MAX_VNI_STEPS = 3
 """Maximum number of concurrent steps with a virtual network (VNI) on a Slingshot node."""
 NO_FOLDER = "it cannot use the run folder"

@@ -29,8 +29,6 @@ from tokenmill.executors.waiting.submissions import QueuedJob, controllers_of, l
 from tokenmill.run_folder.files.events import Event, record_event
 from tokenmill.run_folder.reading import driver_of, folders_of, read_run
 
-__all__ = ["DriverWatch"]
-
 LOST_SECONDS = 30.0
 """Time that a driver must be missing before it is replaced.
 

@@ -12,8 +12,6 @@ from collections.abc import Sequence
 
 from tokenmill.backends.slurm.supervisor.allocation import OVERLAP, no_fabric_flags
 
-__all__ = ["HostWatch"]
-
 _WATCH = """
 trap '' USR1  # the notice of the time limit goes to every step
 sleep "$((SLURM_PROCID * 3))"  # else both watchers would requeue at once, and that counts twice

@@ -21,8 +21,6 @@ from tokenmill.executors.nodes.exclusions import Exclusion, read_exclusions
 from tokenmill.executors.nodes.suspects import is_minority
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__ = ["NodeChooser"]
-
 NUM_CHECKS = 2
 """Number of checks that a node must fail to be excluded, with no sign of a storage outage between."""
 MAX_COMMON_FAULT_SECONDS = 1800.0

@@ -57,8 +57,6 @@ from tokenmill.run_folder.evidence.records import AttemptRecord, since_progress
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.retries import Backoff
 
-__all__ = ["main"]
-
 MAX_PAUSE_SECONDS = 300.0
 MAX_STARTS_WITHOUT_RANKS = 2
 """Number of consecutive steps in which no rank starts, after which the supervisor gives up."""

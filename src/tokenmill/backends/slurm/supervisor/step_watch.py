@@ -28,8 +28,6 @@ from tokenmill.run_folder.files.events import Event, read_events, record_event
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of
 
-__all__ = ["StepWatch"]
-
 OBSERVE_POLLS = 30
 """Number of polls after which ``tokenmill alerts`` runs even without a new event.
 

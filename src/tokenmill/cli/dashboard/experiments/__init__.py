@@ -7,5 +7,3 @@
 A list may have thousands of runs, so these modules read only a few small files of each job, and only the end
 of a curve. ``run_facts`` calls them, and the catalog caches the result until the run changes.
 """
-
-__all__: list[str] = []

@@ -19,8 +19,6 @@ from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.flags.standard import STANDARD_OPTIONS
 from tokenmill.run_folder.jobs.kinds import JobKind
 
-__all__: list[str] = []
-
 LEARNING_RATE = "lr"
 _WRITTEN_BY_TOKENMILL = ("explicit_defaults", "selection", "task_metrics", "trackers")
 """Sections of a training config that only repeat other options or the run's name, and are hidden."""

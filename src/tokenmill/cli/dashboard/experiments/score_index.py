@@ -18,8 +18,6 @@ from tokenmill.cli.dashboard.experiments.stored_scores import (
 )
 from tokenmill.cli.dashboard.experiments.trained_models import TrainedWeights
 
-__all__: list[str] = []
-
 _SUPERSEDED = "superseded"
 _EARLIER = "earlier evaluation"
 _RESULT_PORTS = ("", "checkpoint", "checkpoints")

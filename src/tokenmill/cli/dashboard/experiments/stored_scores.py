@@ -19,8 +19,6 @@ from tokenmill.run_folder.files.paths import is_job, parse_job_path
 from tokenmill.run_folder.jobs.sources import recorded_source
 from tokenmill.run_folder.ledger import JobFolder
 
-__all__: list[str] = []
-
 _WEIGHTS_PORTS = ("checkpoint", "checkpoints")
 _SCORE_PORTS = ("details", "results")
 _DIGEST_LENGTH = 8

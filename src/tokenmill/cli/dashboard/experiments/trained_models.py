@@ -20,8 +20,6 @@ from tokenmill.run_folder.jobs.ports import TASKS_OPTION
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import diverged_jobs
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class TrainedWeights:

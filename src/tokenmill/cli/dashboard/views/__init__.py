@@ -2,5 +2,3 @@
 
 The page replaces only the parts that have changed, so a form or a chart is a part of its own.
 """
-
-__all__: list[str] = []

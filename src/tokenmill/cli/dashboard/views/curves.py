@@ -15,8 +15,6 @@ from tokenmill.cli.dashboard.views.scores import render_score_table
 from tokenmill.operations.training_labels import goodput_label, progress_label
 from tokenmill.run_folder.reporting.markup import Html, choices, join, note, section, tag
 
-__all__: list[str] = []
-
 _NUM_COLOURS = 8
 _SWITCHES = {"logx": "log x", "logy": "log y", "all": "all metrics"}
 _HELP = "Drag to zoom, and double-click to zoom out."

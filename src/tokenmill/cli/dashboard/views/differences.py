@@ -8,8 +8,6 @@ from tokenmill.cli.dashboard.open_run import OpenRun
 from tokenmill.cli.dashboard.trainings import ShownTraining
 from tokenmill.run_folder.reporting.markup import Html, note, section, table, tag
 
-__all__: list[str] = []
-
 _MAX_CHARACTERS = 200
 _JOB_KEYS = ("entry", "resources", "sharding")
 

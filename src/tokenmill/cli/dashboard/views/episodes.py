@@ -8,8 +8,6 @@ from tokenmill.cli.dashboard.trainings import ShownTraining
 from tokenmill.operations.curves.episode_files import list_episode_steps, read_episodes
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, section, tag
 
-__all__: list[str] = []
-
 
 def render_episodes(training: ShownTraining, query: Query) -> Html:
     """Return the episodes of the recorded step that is nearest to the query's ``step``."""

@@ -25,8 +25,6 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, choices, join, link, pill, tag
 
-__all__: list[str] = []
-
 _SINGLE_RUN_VIEWS: dict[str, Callable[[OpenRun, Query], list[Html]]] = {
     "results": report.render_results,
     "items": items.render,

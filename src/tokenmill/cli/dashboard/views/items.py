@@ -17,8 +17,6 @@ from tokenmill.evaluation.metrics import choice_scores, correct
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.reporting.markup import Html, choices, join, link, note, pill, section, table, tag
 
-__all__: list[str] = []
-
 _PAGE_SIZE = 25
 _MAX_PROMPT_CHARACTERS = 600
 """Characters at the end of a prompt that are shown unfolded. Few-shot examples come before them."""

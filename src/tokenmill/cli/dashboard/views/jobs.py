@@ -23,8 +23,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, choices, join, link, note, pill, section, table, tag
 from tokenmill.run_folder.reporting.page import meter
 
-__all__: list[str] = []
-
 _PAGE_SIZE = 50
 _MAX_MESSAGE = 300
 _SECONDS_PER_SHARD = 0.015

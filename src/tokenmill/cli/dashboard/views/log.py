@@ -6,8 +6,6 @@ from tokenmill.cli.dashboard.query import Query
 from tokenmill.cli.dashboard.views.jobs import attempt_table, log_address
 from tokenmill.run_folder.reporting.markup import Html, choices, note, section, tag
 
-__all__: list[str] = []
-
 
 def render(run: OpenRun, query: Query) -> list[Html]:
     """Return the job selector, the container for one attempt's log, and a table of the job's attempts."""

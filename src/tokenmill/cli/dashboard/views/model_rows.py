@@ -11,8 +11,6 @@ from tokenmill.cli.dashboard.run_facts import RunFacts
 from tokenmill.cli.dashboard.views.run_columns import RunRow
 from tokenmill.operations.runs.listing import RunSummary
 
-__all__: list[str] = []
-
 _METHOD_FLAGS = ("lora", "qlora")
 """Flags that the column ``method`` already shows."""
 

@@ -12,8 +12,6 @@ from tokenmill.operations.report import FAILED_OUTCOMES
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, note, pill, section, table
 
-__all__: list[str] = []
-
 _PAGE_SIZE = 100
 _MAX_EVENTS = 100
 _MIN_SHARDS = 5

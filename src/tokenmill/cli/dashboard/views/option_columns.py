@@ -11,8 +11,6 @@ from tokenmill.recipes.flags.standard import ALL_OPTIONS
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 
-__all__: list[str] = []
-
 _OUTLINE_NAMES = ("method", "model", "data")
 _FIRST_NAMES = (*_OUTLINE_NAMES, LEARNING_RATE)
 _MAX_CHARACTERS = 60

@@ -16,8 +16,6 @@ from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reporting.markup import Html, choices, join, note, section, table, tag
 
-__all__: list[str] = []
-
 _BY_COMMAND = "set by the command"
 _BY_FILE = "set by your recipe"
 

@@ -17,8 +17,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, note, section, table, tag
 from tokenmill.run_folder.reporting.page import figure_grid
 
-__all__: list[str] = []
-
 _EXAMPLE_COUNTS = {"train_examples": "examples for training", "heldout_examples": "examples held out"}
 
 

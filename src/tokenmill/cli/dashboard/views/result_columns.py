@@ -20,8 +20,6 @@ from tokenmill.operations.curves.labels import TASK_PREFIX, is_task_metric
 from tokenmill.run_folder.reporting.markup import Html, join, link, tag
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _METRIC_TITLES = {"loss": "loss", "reward": "reward", "heldout_loss": "held-out loss"}
 _MAX_MARKED = 2
 """The most scores of non-final weights that one cell shows."""

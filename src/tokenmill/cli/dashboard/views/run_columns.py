@@ -18,8 +18,6 @@ from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, pill, tag
 from tokenmill.run_folder.reporting.page import meter
 
-__all__: list[str] = []
-
 _MAX_MESSAGE = 140
 """The most characters of a run's message that the progress column shows."""
 _GROUP = "whole run"

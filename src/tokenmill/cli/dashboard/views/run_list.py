@@ -29,8 +29,6 @@ from tokenmill.operations.runs.disk import DiskUse
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, tag
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _PAGE_SIZE = 200
 _NUM_LEADING_OPTIONS = 5
 """The number of option columns before the scores. The rest follow them, to keep the scores on screen."""

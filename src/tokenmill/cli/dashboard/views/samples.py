@@ -19,8 +19,6 @@ from tokenmill.cli.dashboard.views.episodes import render_episodes
 from tokenmill.errors import InputError
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, section, tag
 
-__all__: list[str] = []
-
 _PAGE_SIZE = 32
 _FETCHED_SAMPLES = 8 * _PAGE_SIZE
 """The number of samples that one command fetches, so that turning a page need not score the batch again."""

@@ -30,8 +30,6 @@ from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.reporting.markup import Html, join, link, note, section, table, tag
 from tokenmill.run_folder.reporting.units import counted
 
-__all__: list[str] = []
-
 _TEXT_METRIC = "bits_per_byte"
 
 

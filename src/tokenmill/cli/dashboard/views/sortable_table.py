@@ -13,8 +13,6 @@ from typing import Any, Generic, TypeVar
 from tokenmill.cli.dashboard.query import Query
 from tokenmill.run_folder.reporting.markup import Html, join, tag
 
-__all__: list[str] = []
-
 Row = TypeVar("Row")
 
 

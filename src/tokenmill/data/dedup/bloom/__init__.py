@@ -61,7 +61,8 @@ from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import ReaderConfig, account_of, read_documents, report_reading
+from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.text.plain import join_lines, lines_of, plain_of
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.chunks import Offsets, letters_of, ngram_hashes

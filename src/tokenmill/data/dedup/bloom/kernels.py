@@ -13,8 +13,6 @@ from tokenmill.data.words.hashes import ONE, Bytes, Hashes, Ints
 from tokenmill.data.words.rules import MAX_CHUNK_BYTES
 from tokenmill.data.words.table import normals_of
 
-__all__: list[str] = []
-
 Bits = npt.NDArray[np.uint64]
 Positions = npt.NDArray[np.uint64]
 Flags = npt.NDArray[np.bool_]

@@ -19,8 +19,6 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import ports, role
 from tokenmill.run_folder.jobs.workload import workload
 
-__all__: list[str] = []
-
 
 @dataclass(frozen=True, kw_only=True)
 class BloomMergeConfig:

@@ -35,8 +35,6 @@ from tokenmill.data.text.mapped import BinaryFormat, unpack_header
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__: list[str] = []
-
 SUFFIX = ".sparse"
 NUM_CELLS = 2048
 SETTINGS_FIX = (

@@ -32,8 +32,6 @@ from tokenmill.data.words.hashes import Hashes
 from tokenmill.errors import FormatError
 from tokenmill.executors.planning.estimate import EstimateRequest
 
-__all__: list[str] = []
-
 VERSION = 1
 _HEADER = struct.Struct("<8sIIQQQQ32s48x")
 _FORMAT = BinaryFormat(name="a Bloom filter", magic=b"TMBLOOM\0", version=VERSION, header=_HEADER)

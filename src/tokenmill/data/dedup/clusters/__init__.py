@@ -35,8 +35,6 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import divisible, workload
 from tokenmill.run_folder.reporting.telemetry import Report
 
-__all__ = ["ClustersConfig", "run_clusters"]
-
 _NUM_POWERS = 64  # bins of the histogram of cluster sizes, one per power of two
 
 

@@ -29,8 +29,6 @@ from tokenmill.data.dedup.survivors import Clusters, adopt, local_clusters, merg
 from tokenmill.data.dedup.tables import TableFile, distinct
 from tokenmill.run_folder.jobs.job import Piece, Task
 
-__all__: list[str] = []
-
 _BLOCK_ROWS = 1 << 20
 _VERSION = 1
 """Increase this when the stages change, so that updated code does not read the old stages' rows."""

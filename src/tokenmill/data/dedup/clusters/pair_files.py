@@ -8,8 +8,6 @@ from tokenmill.data.dedup.tables import TableFile
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Piece
 
-__all__: list[str] = []
-
 _BLOCK_PAIRS = 1 << 20
 
 

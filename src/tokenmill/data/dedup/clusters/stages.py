@@ -28,8 +28,6 @@ from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
 from tokenmill.run_folder.leases import STRAGGLER_FACTOR
 
-__all__: list[str] = []
-
 Array = npt.NDArray[Any]
 Letters = Iterable[tuple[str, int, Array]]
 """The output of a step: triples of a topic, the receiving part, and an array of rows."""

@@ -15,7 +15,5 @@ Blocks and shallow features: Kohlschütter et al. 2010, "Boilerplate detection u
 WSDM.
 """
 
-__all__: list[str] = []
-
 NEWEST_VERSION = 2
 """The latest version. Version 1 does not detect hidden text, exponents, inline code or most formulas."""

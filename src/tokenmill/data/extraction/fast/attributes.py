@@ -8,8 +8,6 @@ from functools import lru_cache
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__ = ["parse_attributes", "parse_integer", "unescape"]
-
 _ATTRIBUTE = lazy_pattern(r"""([^\s=/>]+)(?:\s*=\s*(?:"([^"]*)"?|'([^']*)'?|([^\s>]*)))?""")
 _INTEGER = lazy_pattern(r"\s*([-+]?[0-9]{1,9})")
 _REFERENCE = lazy_pattern(r"(&[^\t\n\f <&;]{0,40};?)")

@@ -12,8 +12,6 @@ from tokenmill.data.extraction.fast.names import group_bits
 from tokenmill.data.extraction.fast.picking import HARD, copy_texts
 from tokenmill.data.extraction.fast.scan import ScannedPage
 
-__all__ = ["block_texts", "drop_repeats", "find_runs", "read_numbering"]
-
 _MIN_REPEAT = 60  # characters of the shortest paragraph that can count as repeated
 _HEAD = 50  # characters at the start of a hidden paragraph that are compared
 _INVISIBLE = "\xad\u200b\ufeff\x7f"

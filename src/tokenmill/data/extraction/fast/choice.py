@@ -22,8 +22,6 @@ from tokenmill.data.extraction.fast.markup import UNSEEN
 from tokenmill.data.extraction.fast.names import group_bits, tag_number
 from tokenmill.data.extraction.fast.scan import ScannedPage
 
-__all__ = ["choose_blocks", "choose_by_score", "follow_colons"]
-
 Flags = npt.NDArray[np.bool_]
 _LI = tag_number("li")
 _PANEL, _THREAD, _ARTICLE = map(group_bits, ("panel", "thread_page", "article_page"))

@@ -14,8 +14,6 @@ from tokenmill.data.extraction.fast.features import LENGTH, Floats, find_firsts
 from tokenmill.data.extraction.fast.page_features import NUM_PAGE_FEATURES
 from tokenmill.data.extraction.fast.scan import ScannedPage
 
-__all__ = ["NUM_ALL_FEATURES", "add_context", "to_chances"]
-
 _NUM_LEVELS = 3
 # The first column of each group of context features.
 _PAGE = NUM_PAGE_FEATURES

@@ -16,23 +16,8 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled, compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.markup import Data, word_groups
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, HEADING, Names, names, tag_number
-from tokenmill.data.extraction.fast.scan import Records, ScannedPage
-
-__all__ = [
-    "COLON",
-    "ENDING",
-    "GROUP_COLUMNS",
-    "LEGAL_WORDS",
-    "LENGTH",
-    "LINKS",
-    "MASS",
-    "NUM_ENDINGS",
-    "NUM_FEATURES",
-    "TAG",
-    "Floats",
-    "describe",
-    "find_firsts",
-]
+from tokenmill.data.extraction.fast.page_tree import Records
+from tokenmill.data.extraction.fast.scan import ScannedPage
 
 Floats = npt.NDArray[np.float32]
 Indices = npt.NDArray[np.int32]

@@ -11,8 +11,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.fast.attributes import parse_attributes, unescape
 from tokenmill.data.extraction.fast.mathml import mathml_to_tex
 
-__all__ = ["write_formulas"]
-
 _SCRIPT_END = lazy_pattern(rb"</script\s*>", re.IGNORECASE)
 _MATH_END = lazy_pattern(rb"</(?:m:|mml:)?math\s*>", re.IGNORECASE)
 _ANNOTATION = lazy_pattern(

@@ -16,8 +16,6 @@ from tokenmill.data.extraction.fast.names import CELL, tag_number
 from tokenmill.data.extraction.fast.scan import ScannedPage
 from tokenmill.data.extraction.tables import is_data, table_text
 
-__all__ = ["MAX_COLUMNS", "find_tables"]
-
 MAX_COLUMNS = 64
 """Wider tables are written with one cell per line, since padding could take quadratic space."""
 _TABLE, _TR, _TH, _THEAD = map(tag_number, ("table", "tr", "th", "thead"))

@@ -11,8 +11,6 @@ import re
 
 from tokenmill.base.deferred import lazy_pattern
 
-__all__ = ["CODE_MARK", "FOOTNOTE_MARK", "SUBSCRIPT_MARK", "SUPERSCRIPT_MARK", "fence_for", "resolve_marks"]
-
 SUPERSCRIPT_MARK = 1
 SUBSCRIPT_MARK = 3
 CODE_MARK = 5

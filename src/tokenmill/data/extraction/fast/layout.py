@@ -20,8 +20,6 @@ from tokenmill.data.extraction.fast.inline import fence_for
 from tokenmill.data.extraction.fast.lists import find_markers
 from tokenmill.data.extraction.fast.scan import ScannedPage, scan
 
-__all__ = ["write_text"]
-
 _CODE_LINE = re.compile(r"[{}>]$|\w\(|\w ?= ?\S|^(?:#|//|<|return\b|else\b|end\b|import )|^\S+(?: \S+)?;$")
 _SENTENCE_WORD = re.compile(r"(?<!\S)[^\W\d_]+[,.]?(?!\S)")
 # Mail archives and old sites put whole texts into <pre>. Such a text is not fenced, so that filters judge it

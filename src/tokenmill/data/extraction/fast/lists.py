@@ -14,8 +14,6 @@ from tokenmill.data.extraction.fast.names import tag_number
 from tokenmill.data.extraction.fast.picking import find_items
 from tokenmill.data.extraction.fast.scan import ScannedPage
 
-__all__ = ["find_markers"]
-
 _LI = tag_number("li")
 _MAX_INDENT = 24
 _ROMAN_UNITS = ("", "i", "ii", "iii", "iv", "v", "vi", "vii", "viii", "ix")

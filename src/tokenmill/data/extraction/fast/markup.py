@@ -15,26 +15,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.names import GROUPS, HASH_MASK, PAGE_TYPES, Names, group_bits, name_key
 
-__all__ = [
-    "HIDDEN",
-    "PADDING",
-    "UNSEEN",
-    "Data",
-    "declared_types",
-    "find_byte",
-    "first_visible",
-    "has_indented_lines",
-    "has_letters",
-    "is_letter",
-    "may_be_formula",
-    "read_attributes",
-    "read_name",
-    "skip_declaration",
-    "skip_raw",
-    "skip_script",
-    "word_groups",
-]
-
 Data = npt.NDArray[np.uint8]
 PADDING = b"\0" * 16
 HIDDEN, _LINK = (1 << list(GROUPS).index(name) for name in ("hidden", "link"))

@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from tokenmill.data.extraction.fast.attributes import parse_attributes, unescape
 
-__all__ = ["mathml_to_tex"]
-
 _TOKEN = re.compile(r"(?s:<!--.*?(?:-->|\Z))|<(/?)(?:\w++:)?([\w-]*+)([^<>]*+)>|([^<]+)")
 _TEMPLATES = {
     "mfrac": r"\frac{{{0}}}{{{1}}}",

@@ -13,30 +13,6 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-__all__ = [
-    "BLOCK",
-    "BOUNDARY",
-    "CELL",
-    "GROUPS",
-    "HASH_MASK",
-    "HEADING",
-    "INLINE",
-    "ITEM",
-    "PAGE_TYPES",
-    "PHRASES",
-    "RAW",
-    "ROLES",
-    "SKIPPED",
-    "TAGS",
-    "VOID",
-    "Names",
-    "group_bits",
-    "name_key",
-    "names",
-    "phrase_names",
-    "tag_number",
-]
-
 INLINE, BLOCK, VOID, RAW, SKIPPED, BOUNDARY, HEADING, CELL, ITEM = (1 << bit for bit in range(9))
 """Bit flags for the kinds of tags.
 

@@ -16,8 +16,6 @@ from tokenmill.data.extraction.fast.features import ENDING, GROUP_COLUMNS, NUM_E
 from tokenmill.data.extraction.fast.names import TAGS
 from tokenmill.data.extraction.fast.page_features import SHARE_COLUMNS
 
-__all__ = ["BlockNetwork", "network_inputs", "network_scores", "read_network"]
-
 _NUM_TAGS = TAGS.index("br")
 """Number of tags that are one-hot encoded: the root, and the tags that can hold a block."""
 

@@ -28,8 +28,6 @@ from tokenmill.data.extraction.fast.names import (
 )
 from tokenmill.data.extraction.fast.scan import ScannedPage
 
-__all__ = ["NUM_PAGE_FEATURES", "SHARE_COLUMNS", "add_page_features"]
-
 _LANDMARKS = ("main", "article", "nav", "header", "footer", "aside", "form", "button", "blockquote", "time")
 _NUM_GROUPS, _NUM_ROLES, _NUM_TYPES, _NUM_PHRASES = map(len, (GROUPS, ROLES, PAGE_TYPES, PHRASES))
 _LANDMARK_BITS = np.zeros(len(TAGS), np.int64)

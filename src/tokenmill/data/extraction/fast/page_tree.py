@@ -13,31 +13,6 @@ from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.markup import Data, count_tags
 from tokenmill.data.extraction.fast.names import group_bits
 
-__all__ = [
-    "BLOCK_TYPE",
-    "ELEMENT_TYPE",
-    "FORMULA",
-    "HAS_TEX_SCRIPTS",
-    "NUM_BLOCKS",
-    "NUM_ELEMENTS",
-    "NUM_FORMULAS",
-    "PRE",
-    "SKIPPED",
-    "TEXT_BYTES",
-    "TITLE_END",
-    "TITLE_START",
-    "TOP",
-    "TYPES",
-    "VERSION",
-    "PageTree",
-    "Records",
-    "add_byte",
-    "add_text",
-    "break_line",
-    "end_block",
-    "new_tree",
-]
-
 Records = npt.NDArray[np.void]
 ELEMENT_TYPE = np.dtype(
     [

@@ -14,8 +14,6 @@ from tokenmill.data.extraction.fast.markup import Data
 from tokenmill.data.extraction.fast.names import tag_number
 from tokenmill.data.extraction.fast.page_tree import Records
 
-__all__: list[str] = []
-
 _Indices = npt.NDArray[np.intp]
 HARD = 1
 """The byte that ``copy_texts`` writes in place of a text that it leaves to Python."""

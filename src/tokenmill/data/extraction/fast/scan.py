@@ -52,8 +52,6 @@ from tokenmill.data.extraction.fast.names import (
     tag_number,
 )
 from tokenmill.data.extraction.fast.page_tree import (
-    BLOCK_TYPE,
-    ELEMENT_TYPE,
     FORMULA,
     HAS_TEX_SCRIPTS,
     NUM_BLOCKS,
@@ -75,8 +73,6 @@ from tokenmill.data.extraction.fast.page_tree import (
     end_block,
     new_tree,
 )
-
-__all__ = ["BLOCK_TYPE", "ELEMENT_TYPE", "NEWEST_VERSION", "Records", "ScannedPage", "scan"]
 
 MAX_DEPTH = 256
 """Maximum nesting of elements. Deeper elements become siblings, as in browsers."""

@@ -14,7 +14,7 @@ import numpy as np
 
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
-from tokenmill.data.extraction.fast.block_text import block_texts
+from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast.choice import choose_blocks, choose_by_score, follow_colons
 from tokenmill.data.extraction.fast.context import NUM_ALL_FEATURES, add_context, to_chances
 from tokenmill.data.extraction.fast.features import (
@@ -27,21 +27,9 @@ from tokenmill.data.extraction.fast.markup import count_tags
 from tokenmill.data.extraction.fast.names import phrase_names
 from tokenmill.data.extraction.fast.network import BlockNetwork, network_scores, read_network
 from tokenmill.data.extraction.fast.page_features import add_page_features
-from tokenmill.data.extraction.fast.scan import NEWEST_VERSION, ScannedPage, scan
+from tokenmill.data.extraction.fast.scan import ScannedPage, scan
 from tokenmill.data.extraction.fast.trees import HOPELESS, Forest, read_forest, score_rows
 from tokenmill.data.extraction.fast.version_1 import write_first_version
-
-__all__ = [
-    "NETWORK_PATH",
-    "TREES_PATH",
-    "WEIGHTS",
-    "BlockJudge",
-    "block_texts",
-    "describe_blocks",
-    "main_text",
-    "read_judge",
-    "score_blocks",
-]
 
 WEIGHTS = Path(__file__).with_name("weights")
 """The folder of the models, with one subfolder per version.

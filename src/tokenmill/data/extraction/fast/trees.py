@@ -18,8 +18,6 @@ import numpy.typing as npt
 from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.data.extraction.fast.features import Floats
 
-__all__ = ["HOPELESS", "TREE_DEPTH", "Forest", "read_forest", "score_rows"]
-
 TREE_DEPTH = 6
 _NUM_LEAVES = 1 << TREE_DEPTH
 HOPELESS = -5.0

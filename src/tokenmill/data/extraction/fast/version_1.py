@@ -20,8 +20,6 @@ from tokenmill.data.extraction.fast.names import CELL, tag_number
 from tokenmill.data.extraction.fast.scan import ScannedPage
 from tokenmill.data.extraction.tables import is_data, table_text
 
-__all__ = ["write_first_version"]
-
 _TABLE, _TR, _TH, _LI = map(tag_number, ("table", "tr", "th", "li"))
 
 

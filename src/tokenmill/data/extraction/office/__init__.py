@@ -8,8 +8,6 @@ This package runs in the extraction process that ``formats/office.py`` starts.
 The third-party libraries get bytes, never a path or a URL.
 """
 
-__all__: list[str] = []
-
 
 class ConversionError(Exception):
     """A file cannot be converted to text.

@@ -16,8 +16,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.extras import optional
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
 
-__all__: list[str] = []
-
 _ESCAPE = lazy_pattern(r"_x(00[01][0-9A-Fa-f])_")
 """Excel's spelling of a control character, such as a carriage return, which openpyxl leaves as it is."""
 _RAISED = lazy_pattern(f"{RAISED_START}([^{RAISED_END}]*){RAISED_END}")

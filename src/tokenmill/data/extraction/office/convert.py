@@ -16,8 +16,6 @@ from tokenmill.data.extraction.office.documents import OLE_SIGNATURE, convert_do
 from tokenmill.data.extraction.office.mail import Attachment, LeftOut, Part, decode_text, read_eml, read_msg
 from tokenmill.data.extraction.office.package import find_left_out
 
-__all__: list[str] = []
-
 _OXMSG_INTERNALS = (
     "domain.encodings.encoding_from_codepage",
     "domain.model.UnrecognizedCodePageError",

@@ -22,8 +22,6 @@ from tokenmill.data.extraction.office.text_boxes import write_text_boxes
 from tokenmill.data.text.encodings import decode_html
 from tokenmill.data.text.html_detection import is_html
 
-__all__: list[str] = []
-
 OLE_SIGNATURE = b"\xd0\xcf\x11\xe0"
 _CELL = re.compile(rb'c r="([A-Z]{1,3})(\d{1,7})"[^<>/]*>')
 _MAX_EMPTY_CELLS = 200_000

@@ -10,8 +10,6 @@ import struct
 
 from tokenmill.base.extras import optional
 
-__all__: list[str] = []
-
 _STREAM = "Workbook"
 _HEADER = struct.Struct("<HH")
 """The header of a record, with its type and the size of its data."""

@@ -22,8 +22,6 @@ from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.documents import convert_document
 from tokenmill.data.text.encodings import decode_html
 
-__all__: list[str] = []
-
 _PURPOSE = "reading Outlook messages"
 _MIME_TYPES = mimetypes.MimeTypes()
 """Python's built-in MIME types, without the system's, so that all nodes give the same result."""

@@ -9,8 +9,6 @@ from typing import Any
 
 from tokenmill.data.extraction.office import ConversionError
 
-__all__: list[str] = []
-
 RAISED_START, RAISED_END = "\ufdd0", "\ufdd1"
 """Marks around a superscript, which carry it through anydoc. anydoc itself ignores superscripts.
 

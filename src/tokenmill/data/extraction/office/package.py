@@ -12,8 +12,6 @@ from xml.parsers import expat
 from tokenmill.data.extraction.office import ConversionError
 from tokenmill.data.extraction.office.symbols import write_symbols
 
-__all__: list[str] = []
-
 _ENCRYPTED_FLAG = 1
 _TEXT_PARTS = ("word/document", "word/footnotes", "word/endnotes", "ppt/slides/", "ppt/notesSlides/",
                "xl/worksheets/", "xl/sharedStrings", "content.xml")  # fmt: skip

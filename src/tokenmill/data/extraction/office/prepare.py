@@ -15,8 +15,6 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.extraction.office.markup import RAISED_END, RAISED_START
 from tokenmill.data.extraction.office.symbols import write_symbols
 
-__all__: list[str] = []
-
 # Templates that put the superscript marks around a text.
 _XML_RAISED = b"&#%d;%%s&#%d;" % (ord(RAISED_START), ord(RAISED_END))
 _RTF_RAISED = rb"{\uc0\u%d %%s\u%d }" % (ord(RAISED_START), ord(RAISED_END))

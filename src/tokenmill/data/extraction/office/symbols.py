@@ -3,8 +3,6 @@
 import re
 import string
 
-__all__: list[str] = []
-
 _UNICODE_BY_CODE = str.maketrans(
     string.ascii_lowercase + string.ascii_uppercase + "-\xa3\xa5\xae\xb0\xb1\xb3\xb4\xb8\xb9\xbb",
     "αβχδεφγηιϕκλμνοπθρστυϖωξψζΑΒΧΔΕΦΓΗΙϑΚΛΜΝΟΠΘΡΣΤΥςΩΞΨΖ−≤∞→°±≥×÷≠≈",

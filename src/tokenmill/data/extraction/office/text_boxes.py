@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from html import escape
 from xml.etree.ElementTree import Element, fromstring
 
-__all__: list[str] = []
-
 _WORKBOOK = "xl/workbook.xml"
 
 

@@ -7,5 +7,3 @@ work in Readability and jusText, the two extractors with which trafilatura compa
 The shortcuts are exact only for the releases of trafilatura whose code they were written against. Any other
 release runs its own code. ``python -m tools.compare.same_text`` compares the texts on real pages.
 """
-
-__all__: list[str] = []

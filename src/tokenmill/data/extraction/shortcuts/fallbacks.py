@@ -12,8 +12,6 @@ from lxml import etree, html
 
 from tokenmill.data.extraction.shortcuts.marks import Marks
 
-__all__: list[str] = []
-
 _LENGTH_RATIO = 2
 """Readability's text replaces trafilatura's own if it is more than this many times as long."""
 _RAW_TEXT_TAGS = ("xmp", "plaintext", "noembed", "noframes")

@@ -20,8 +20,6 @@ from lxml import etree
 
 from tokenmill.data.text.caching import MAX_CACHED_CHARACTERS
 
-__all__: list[str] = []
-
 _NAMESPACES = {"re": "http://exslt.org/regular-expressions"}
 _MAX_CACHED = 50_000
 """Number of values of one attribute whose results are cached."""

@@ -15,8 +15,6 @@ from tokenmill.base.internals import is_tested_release, warn_of_fallback
 from tokenmill.data.extraction.shortcuts import fallbacks
 from tokenmill.data.extraction.shortcuts.marks import Marks, UnknownExpressionError
 
-__all__: list[str] = []
-
 TESTED_RELEASES = ("2.3.1", "2.4.0")
 """Before adding a release, read its changes for the assumptions that ``marks`` and ``fallbacks`` state.
 
