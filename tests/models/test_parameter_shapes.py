@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 import torch
 from gemma4_options import GEMMA4, GEMMA4_EXPERTS
+from module_shapes import meta_layout, pieces
 
-from tokenmill.compat.module_shapes import meta_layout, pieces
 from tokenmill.models.layer_configs import ExpertsConfig, LatentConfig
 from tokenmill.models.layers.delta_net import DeltaNetConfig
 from tokenmill.models.parameter_shapes import block_pieces, end_pieces

@@ -7,9 +7,9 @@ import pytest
 
 from tokenmill.api import runs
 from tokenmill.cli.dashboard.series import SeriesOptions, build_series
-from tokenmill.compat.training_figures import PLOTS, add_to_report
 from tokenmill.operations.curves import image
 from tokenmill.operations.curves.curve_files import CurveWriter, RowKind
+from tokenmill.operations.curves.labels import METHOD_LABELS
 from tokenmill.operations.curves.reading import CurveReader
 from tokenmill.operations.report import add_curves, collect
 from tokenmill.operations.report_page import html_page
@@ -79,11 +79,12 @@ def test_final_held_out_loss_on_a_larger_sample_does_not_hide_earlier_points(fol
 @pytest.mark.parametrize(("has_rows", "has_figures"), [(True, False), (True, True), (False, True)])
 def test_each_alignment_metric_is_plotted_exactly_once_in_the_report(folder, has_rows, has_figures):
     stored = Report()
-    for metric, title in PLOTS.items():
+    for metric, label in METHOD_LABELS.items():
+        title = label.stored_title or label.title
         stored.series(title, x_label="step", y_label=metric, lines={"training": [[1, 1]]})
-    record = {"step": 1, "heldout_margin": 1, **dict.fromkeys(PLOTS, 1)}
+    record = {"step": 1, "heldout_margin": 1, **dict.fromkeys(METHOD_LABELS, 1)}
     report = report_of(folder, [record] if has_rows else [], stored.figures if has_figures else [])
-    assert len(titles(report)) == len(PLOTS)
+    assert len(titles(report)) == len(METHOD_LABELS)
     assert results_of(report) == []  # the terminal would print this loss as nats per token
 
 
@@ -91,7 +92,16 @@ def test_stored_pretraining_figures_add_only_plots_and_points_missing_from_the_c
     metrics = ["loss", "loss/z", "heldout_loss", "heldout_loss/code", "learning_rate", "gradient_norm"]
     records = [dict.fromkeys(["step", "consumed_tokens", "tokens_per_second", "Mine/x", *metrics], 1)]
     stored = Report()
-    add_to_report(stored, records, first_heldout=[0, 5])
+    losses = {"training": [[1, 1]], "held out": [[0, 5], [1, 1]]}
+    stored.series("Loss", x_label="step", y_label="nats per token", lines=losses)
+    for title, label in (
+        ("Learning rate", "learning rate"),
+        ("Gradient norm", "norm before clipping"),
+        ("Training speed", "tokens per second"),
+    ):
+        stored.series(title, x_label="step", y_label=label, lines={label: [[1, 1]]})
+    for key in ("Mine/x", "heldout_loss/code", "loss/z"):
+        stored.series(key, x_label="step", y_label=key.partition("/")[2], lines={key: [[1, 1]]})
     stored.series("Scores", x_label="step", y_label="score", lines={"a": [[1, 1]]})
     report = report_of(folder, records, stored.figures)
     expected = ["Loss", "Loss: z", "Learning rate", "Gradient norm", "Tokens per second", "Mine/x", "Scores"]

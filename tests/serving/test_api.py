@@ -13,11 +13,11 @@ from fastapi.testclient import TestClient
 from scripted_model import ScriptedBatcher
 from small_service import make_service
 
-from tokenmill.compat.batch_body import response, text_request
 from tokenmill.inference.api.bodies import ChatRequest, CompletionRequest
 from tokenmill.inference.api.completions import ApiModel, Completions
 from tokenmill.inference.api.reading import read_body
 from tokenmill.inference.batch.backends import EngineBackend
+from tokenmill.inference.batch.body import completions_of, finished_choice
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest
 from tokenmill.inference.generation.batching import Batcher
@@ -168,12 +168,17 @@ def test_special_tokens_are_parsed_in_raw_prompts_but_not_in_chat_messages(clien
     details = post(client, "/generate", inputs=prompt, parameters={"decoder_input_details": True})["details"]
     assert [token["id"] for token in details["prefill"]] == ids
     row = BatchRequest(row=0, name="a", api="completions", body={"prompt": prompt})
-    assert text_request(row, tokenizer, BatchConfig(format="openai")).ids == tuple(ids)
-    assert tokenizer.end_id not in text_request(row, tokenizer, BatchConfig()).ids
+
+    def prepare(row: BatchRequest, config: BatchConfig) -> Completions:
+        return completions_of(row, tokenizer, config, tokenizer.vocab_size, 1000)
+
+    assert prepare(row, BatchConfig(format="openai")).requests[0].ids == tuple(ids)
+    assert tokenizer.end_id not in prepare(row, BatchConfig()).requests[0].ids
     row = BatchRequest(row=0, name="a", api="chat", body={"messages": [{"role": "user", "content": prompt}]})
-    request = text_request(row, tokenizer, BatchConfig(format="openai"))
+    chat = prepare(row, BatchConfig(format="openai"))
+    [request] = chat.requests
     assert tokenizer.end_id not in request.ids
-    assert response(row, SequenceState(request), tokenizer, BatchConfig())["id"] == "chatcmpl-a"
+    assert chat.response([finished_choice(chat, 0, SequenceState(request))])["id"] == "chatcmpl-a"
 
 
 @pytest.mark.parametrize(("trim", "end"), [("", "It is "), ("| trim", "It is")])

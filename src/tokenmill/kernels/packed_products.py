@@ -15,7 +15,6 @@ Shapes: N rows of a weight, K columns, B blocks of a row, T inputs.
 """
 
 import functools
-import importlib
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,7 +22,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from tokenmill.errors import MissingExtraError
 from tokenmill.kernels.checking.fast_paths import is_on
 from tokenmill.kernels.jit import divide_up, use_triton
 from tokenmill.kernels.packed_triton import matmul_kernel, matmul_tiles, unpack_kernel, vector_kernel
@@ -66,21 +64,6 @@ class PackedWeight:
     """[N, B] float32: the minimum of each block, for int4. The other formats have [N, 0]."""
     num_columns: int
     """The number of columns K, without the padding of the last block."""
-
-    @functools.cached_property
-    def arrays(self) -> Any:
-        """Views of the weight for Numba kernels, or None without Numba or on another device than the CPU.
-
-        Deprecated: use ``tokenmill.kernels.packed_products.product``.
-        """
-        kernels = _numba_kernels() if self.values.is_cpu else None
-        if kernels is None:
-            return None
-        arrays = (tensor.numpy() for tensor in (self.values, self.scales, self.lows))
-        table = torch.tensor(NF4)
-        return kernels.PackedArrays(
-            KINDS.index(self.kind), *arrays, torch.cartesian_prod(table, table).numpy()
-        )
 
 
 def nf4_places(values: Tensor) -> Tensor:
@@ -250,12 +233,3 @@ def _kernel_arguments(packed: PackedWeight) -> tuple[tuple[Tensor, ...], dict[st
 def _nf4_table(device: torch.device) -> Tensor:
     """Return ``NF4`` as a tensor on a device. It is cached, because a CUDA graph cannot copy it there."""
     return torch.tensor(NF4, device=device)
-
-
-@functools.cache
-def _numba_kernels() -> Any:
-    try:
-        # Only the deprecated property ``arrays`` needs this module, so it is imported by its released name.
-        return importlib.import_module("tokenmill.kernels.cpu.numba_packed")
-    except MissingExtraError:
-        return None

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 import tokenmill
-from tokenmill.compat.kernel_sources import digest_of, remove_stale
 
 SOURCE = Path(tokenmill.__file__).parents[1]
 KERNELS = """
@@ -42,40 +41,6 @@ def test_editing_a_called_kernel_invalidates_the_cached_code_of_its_caller(tmp_p
     assert list(tmp_path.rglob("*.nbc"))
     (tmp_path / "inner.py").write_text(KERNELS.format(added=2))
     assert say(tmp_path) == "30"
-
-
-def test_cached_kernel_code_is_removed_only_when_kernel_sources_change(tmp_path: Path) -> None:
-    (tmp_path / "k.py").write_text("@compiled\n")
-    (tmp_path / "__pycache__").mkdir()
-    code = tmp_path / "__pycache__" / "k.1.nbc"
-    code.write_bytes(b"x")
-    remove_stale.cache_clear()
-    assert remove_stale(tmp_path)  # its sources are unknown
-    code.write_bytes(b"x")
-    remove_stale.cache_clear()
-    assert not remove_stale(tmp_path)
-    assert code.exists()
-    (tmp_path / "other.py").write_text("no kernel")
-    remove_stale.cache_clear()
-    assert not remove_stale(tmp_path)
-    (tmp_path / "k.py").write_text("@compiled\nmore")
-    remove_stale.cache_clear()
-    assert remove_stale(tmp_path)
-    assert not code.exists()
-
-
-def test_stale_kernel_cleanup_tolerates_a_read_only_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "k.py").write_text("@compiled\n")
-
-    def refuse(*_words: object, **_values: object) -> None:
-        raise PermissionError
-
-    monkeypatch.setattr(Path, "mkdir", refuse)
-    remove_stale.cache_clear()
-    assert not remove_stale(tmp_path)
-    assert len(digest_of(tmp_path)) == 64
 
 
 LOADED = """

@@ -1,17 +1,21 @@
 import gzip
 import json
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from trained import pieces_of
 
-from tokenmill.compat.zero_shot_items import read_items
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import InputError
 from tokenmill.evaluation.tasks.items import Item, Problem, parse_prepared, read_lines, read_rows
 from tokenmill.run_folder.jobs.job import Piece
 
 GOOD = {"id": "1", "task": "t", "query": "q", "choices": [" a", " b"], "gold": 1}
+
+
+def read_items(piece: Piece) -> Iterator[Item | Problem]:
+    return read_rows(piece, lambda row, _: parse_prepared(row), "items")
 
 
 def write(path: Path, *rows: Any) -> Path:
@@ -27,7 +31,7 @@ def part(path: Path, start: int, end: int) -> Piece:
 
 def test_prepared_evaluation_items_are_read_from_jsonl(tmp_path: Path) -> None:
     [piece] = pieces_of(write(tmp_path / "i.jsonl", GOOD, {**GOOD, "id": "2", "query": ""}))
-    first, second = read_items(piece, "items")
+    first, second = read_items(piece)
     assert first == Item(id="1", task="t", prompt_version="prepared", query="q", choices=(" a", " b"), gold=1)
     assert second.query == ""
     assert first.digest != second.digest
@@ -35,17 +39,8 @@ def test_prepared_evaluation_items_are_read_from_jsonl(tmp_path: Path) -> None:
 
 def test_evaluation_item_digest_equals_its_pinned_value(tmp_path: Path) -> None:
     [piece] = pieces_of(write(tmp_path / "i.jsonl", GOOD))
-    [item] = read_items(piece, "items")
+    [item] = read_items(piece)
     assert item.digest == "8df02a92430f6f8b223aab6fc0e865d48122d78128ed53d975fae4dc6e12d7b8"
-
-
-def test_raw_benchmark_rows_become_items_with_unique_ids(tmp_path: Path) -> None:
-    rows = [{"goal": "g", "sol1": str(n), "sol2": "b", "label": 0} for n in range(3)]
-    [piece] = pieces_of(write(tmp_path / "p.jsonl.gz", *rows))
-    items = list(read_items(piece, "piqa"))
-    assert [item.choices[0] for item in items] == [" 0", " 1", " 2"]
-    assert items[0].prompt_version == "fineweb-1"
-    assert len({item.id for item in items}) == 3
 
 
 @pytest.mark.not_quick
@@ -53,11 +48,11 @@ def test_raw_benchmark_rows_become_items_with_unique_ids(tmp_path: Path) -> None
 def test_each_item_is_read_exactly_once_wherever_the_file_is_split(tmp_path: Path, name: str) -> None:
     path = write(tmp_path / name, *({**GOOD, "id": str(n), "query": "é" * n} for n in range(6)))
     size = path.stat().st_size
-    [*whole] = read_items(part(path, 0, size), "items")
+    [*whole] = read_items(part(path, 0, size))
     assert len(whole) == 6
     for cut in range(1, size):
-        left = list(read_items(part(path, 0, cut), "items"))
-        right = list(read_items(part(path, cut, size), "items"))
+        left = list(read_items(part(path, 0, cut)))
+        right = list(read_items(part(path, cut, size)))
         assert left + right == whole
 
 
@@ -96,7 +91,7 @@ def test_invalid_multiple_choice_item_is_reported_with_file_and_byte_offset(
 ) -> None:
     [piece] = pieces_of(write(tmp_path / "i.jsonl", GOOD, {**GOOD, **change}))
     with pytest.raises(InputError, match=message) as caught:
-        list(read_items(piece, "items"))
+        list(read_items(piece))
     assert "i.jsonl, byte 75" in caught.value.where
 
 
@@ -117,7 +112,7 @@ def test_invalid_generative_problem_is_reported_with_file_and_byte_offset(
 ) -> None:
     good = {"id": "1", "task": "t", "query": "q", "answers": ["7"], "judge": "exact"}
     [piece] = pieces_of(write(tmp_path / "p.jsonl", good, {**good, **change}))
-    rows = read_rows(piece, lambda row, _: parse_prepared(row), "items")
+    rows = read_items(piece)
     assert next(rows) == Problem(
         id="1", task="t", prompt_version="prepared", query="q", answers=("7",), judge="exact"
     )
@@ -130,31 +125,16 @@ def test_invalid_generative_problem_is_reported_with_file_and_byte_offset(
 def test_line_that_is_not_an_evaluation_item_raises_input_error(tmp_path: Path, line: bytes) -> None:
     path = tmp_path / "i.jsonl"
     path.write_bytes(line + b"\n")
-    for file_format in ("items", "piqa"):
-        with pytest.raises(
-            InputError, match="rows cannot be read" if line in (b"{", b"\xff") else "as an evaluation item"
-        ):
-            list(read_items(pieces_of(path)[0], file_format))
-
-
-def test_benchmark_row_with_an_out_of_range_gold_label_is_rejected(tmp_path: Path) -> None:
-    row = {"context": "c", "question": "q", "answerA": "a", "answerB": "b", "answerC": "c", "label": "0"}
-    [piece] = pieces_of(write(tmp_path / "s.jsonl", row))
-    with pytest.raises(InputError, match="right answer is not one of the choices"):
-        list(read_items(piece, "siqa"))
-
-
-def test_unknown_benchmark_format_is_rejected_with_the_valid_name(tmp_path: Path) -> None:
-    [piece] = pieces_of(write(tmp_path / "i.jsonl", GOOD))
-    with pytest.raises(ConfigError, match="piqa"):
-        list(read_items(piece, "pica"))
+    message = "rows cannot be read" if line in (b"{", b"\xff") else "as an evaluation item"
+    with pytest.raises(InputError, match=message):
+        list(read_items(pieces_of(path)[0]))
 
 
 def test_truncated_or_invalid_gzip_item_file_raises_input_error(tmp_path: Path) -> None:
     path = write(tmp_path / "i.jsonl.gz", *[{**GOOD, "id": str(n)} for n in range(99)])
     path.write_bytes(path.read_bytes()[:-20])
     with pytest.raises(InputError, match="cut_off"):
-        list(read_items(pieces_of(path)[0], "items"))
+        list(read_items(pieces_of(path)[0]))
     path.write_bytes(b"plain")
     with pytest.raises(InputError, match="rows cannot be read"):
-        list(read_items(pieces_of(path)[0], "items"))
+        list(read_items(pieces_of(path)[0]))

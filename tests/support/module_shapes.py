@@ -1,7 +1,4 @@
-"""Parameter shapes of real modules, and layouts without processes to build them on the meta device.
-
-Deprecated: use ``tokenmill.models.parameter_shapes``, which computes the shapes from a config.
-"""
+"""Parameter shapes of real modules, and layouts without processes to build them on the meta device."""
 
 from collections.abc import Iterable, Sequence
 
