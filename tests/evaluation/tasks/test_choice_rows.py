@@ -106,6 +106,13 @@ def test_passage_is_shown_or_the_file_is_refused(tmp_path, choices):
     assert "It purrs." not in read(path, columns={"prompt": "question"})[0].query
 
 
+def test_long_text_in_any_column_is_a_passage_unless_it_is_a_solution(tmp_path):
+    row = {"question": "Which?", "answer": "a cat", "choices": CHOICES}
+    with pytest.raises(InputError, match="input: ticket"):
+        read(write_lines(tmp_path / "a.jsonl", [row | {"ticket": "It purrs. " * 20}]))
+    assert len(read(write_lines(tmp_path / "b.jsonl", [row | {"explanation": "It purrs. " * 20}]))) == 1
+
+
 def test_options_that_the_model_would_not_see_are_refused(tmp_path):
     path = write_lines(tmp_path / "pets.jsonl", [{"question": "Which?", "options": CHOICES, "answer": "A"}])
     with pytest.raises(InputError, match="choices: options"):

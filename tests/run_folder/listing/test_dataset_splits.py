@@ -49,6 +49,7 @@ def write_files(folder, names):
             pq.write_table(pa.table({"text": [name]}), path)
         else:
             contents = {".csv": f"text\n{name}\n", ".jsonl": json.dumps({"text": name}), ".md": CARD}
+            contents[".json"] = json.dumps([{"text": name}])
             path.write_text(contents.get(path.suffix, name))
     return folder
 
@@ -119,6 +120,7 @@ def test_config_and_split_path_options_select_the_data_set_files(tmp_path):
         ("train.csv test.csv", "/train.csv#split=train", ConfigError, "not a folder"),
         ("train.csv test.csv", "/*.csv#split=train", ConfigError, "not a folder"),
         ("train/a.csv train/b.csv train/c.jsonl", "#split=train", InputError, "several formats"),
+        ("train/a.csv train/b.csv train/c.json", "#split=train", InputError, "several formats"),
         ("train.pdf", "#split=train", InputError, "no data files"),
         ("README.md en/a-1.csv", "#split=test", FormatError, "no file matches en/kept-apart.csv"),
         ("dataset_dict.json train/a.csv", "#split=train", FormatError, "save the data set again"),

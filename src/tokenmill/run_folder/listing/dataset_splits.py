@@ -48,7 +48,7 @@ _METADATA_FILES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
 _MAX_OTHER_SHARE = 0.01
 """Tables of another format may have this share of a split's bytes, since they may only describe it."""
 _MAX_DESCRIPTION_BYTES = 100_000
-"""A ``.json`` file up to this size, such as ``stats.json``, is taken for a description of the other files."""
+"""A text or a JSON object up to this size, such as ``stats.json``, may describe the other files."""
 _DATASET_DICT = "dataset_dict.json"
 _log = logging.getLogger("tokenmill.driver")
 
@@ -275,10 +275,7 @@ def _check_other_formats(files: Mapping[str, FileInfo], selected: Sequence[str],
     other_tables = [
         path
         for path in files
-        if find_type(path).format in ROW_FORMATS
-        and _find_stem(path) not in selected_stems
-        and os.path.basename(path) not in _METADATA_FILES
-        and not (path.endswith(".json") and files[path].num_bytes <= _MAX_DESCRIPTION_BYTES)
+        if _find_stem(path) not in selected_stems and not _is_description(path, files[path])
     ]
     other_bytes = sum(files[path].num_bytes for path in other_tables)
     if other_bytes > _MAX_OTHER_SHARE * sum(files[path].num_bytes for path in selected):
@@ -294,6 +291,20 @@ def _check_other_formats(files: Mapping[str, FileInfo], selected: Sequence[str],
             where,
             join_file_names(other_paths),
         )
+
+
+def _is_description(path: str, file: FileInfo) -> bool:
+    """Return whether a file of a split only describes the split's other files, and has no rows."""
+    if os.path.basename(path) in _METADATA_FILES:
+        return True
+    if file.num_bytes > _MAX_DESCRIPTION_BYTES:
+        return False
+    if not path.endswith(".json"):
+        return find_type(path).format not in ROW_FORMATS
+    try:
+        return isinstance(json.loads(storage.read_bytes(file.url)), dict)
+    except ValueError:  # the file has JSON lines
+        return False
 
 
 def _find_stem(path: str) -> str:
