@@ -57,8 +57,6 @@ def run_blocks(
     pipeline = [block if isinstance(block, Block) else block_of(block) for block in blocks]
     _make_names_unique(pipeline)
     account = _open_account(task, reader, selects_rows=selects_rows)
-    for block in pipeline:
-        block.writes_cells = account.has_text_cells
     samples = Samples(removals=read_run_rules(task))  # example documents for the report
 
     pieces = pieces_of(task, reader.input)

@@ -131,7 +131,7 @@ def read_in_likely_encoding(
     is_whole_file = piece.end - piece.start >= piece.num_bytes
     is_document = found.group == "table" or source.config.input_kind == "documents"
     guess = None
-    if is_whole_file and is_document and may_guess_encoding(source) and account.reads_whole_files():
+    if is_whole_file and is_document and may_guess_encoding(source):
         guess = decode_by_guess(_sample_non_ascii_lines(file, source))
     if guess is None:
         yield from read(file, source)
@@ -321,7 +321,7 @@ def check_enough_is_left(task: Task, account: Account) -> None:
     survey = files.survey
     if task.rank or task.job.tolerance.lost_files:
         return
-    if not (files.whole and files.try_files and survey.is_documents and account.reads_folders()):
+    if not (files.whole and files.try_files and survey.is_documents):
         return
     pieces = files.whole.pieces
     deciding_piece = next((piece for piece in pieces if needs_survey(piece, find_type(piece.url))), pieces[0])

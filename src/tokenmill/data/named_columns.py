@@ -68,7 +68,7 @@ def add_partition_columns(items: Iterator[ReadItem], source: ReadContext) -> Ite
     wanted = source.config.metadata_keys
     if wanted is not None:
         partitions = tuple(column for column in partitions if column.name in wanted)
-    if not partitions or not source.account.reads_partitions():
+    if not partitions:
         return items
     documents = unpack_items(items)
     return (_add_to_document(document, partitions) for document in documents)

@@ -140,29 +140,16 @@ def _start_workers(config: ReaderConfig) -> Iterator[Callable[..., ReadContext]]
         )
 
 
-def read_again(
-    piece: Piece,
-    config: ReaderConfig,
-    *,
-    keeps_wiki_holes: bool = False,
-    reads_whole_files: bool = True,
-    has_text_cells: bool = True,
-) -> Iterator[Document]:
+def read_again(piece: Piece, config: ReaderConfig) -> Iterator[Document]:
     """Read a piece of a file again, after it has already given a job some documents.
 
     The result does not depend on which other files the job's input held.
     """
     account = Account(find_input=lambda _: WholeInput(pieces=[piece]), guesses_encodings=False)
-    account.keeps_wiki_holes = lambda: keeps_wiki_holes
-    account.reads_whole_files = lambda: reads_whole_files
-    account.has_text_cells = lambda: has_text_cells
     # Try a workbook as rows first, since the office converter's limits do not apply to the rows of a dataset.
     if find_type(piece.url).format == "xlsx":
         with contextlib.suppress(InputError):
-            row_account = Account(
-                reads_whole_files=account.reads_whole_files, has_text_cells=account.has_text_cells
-            )
-            return iter(list(read_documents([piece], config, row_account)))
+            return iter(list(read_documents([piece], config)))
     return read_documents([piece], replace(config, input_kind="documents"), account)
 
 
@@ -176,14 +163,7 @@ def number_documents(
     # Read as the task's own reader does, but count in the caller's account.
     task_account = account_of(task, progress="none")
     account.is_removed = task_account.is_removed
-    account.reads_nested_names = task_account.reads_nested_names
-    account.keeps_currency = task_account.keeps_currency
-    account.reads_folders = task_account.reads_folders
-    account.reads_whole_files = task_account.reads_whole_files
-    account.reads_partitions = task_account.reads_partitions
-    account.has_text_cells = task_account.has_text_cells
     account.find_input = task_account.find_input
-    account.keeps_wiki_holes = task_account.keeps_wiki_holes
     num_removed_before = account.skipped.get("removed", 0)
     for number, document in enumerate(read_documents(pieces, config, account)):
         yield number + account.skipped.get("removed", 0) - num_removed_before, document
@@ -303,8 +283,6 @@ def _skip_unopened(
     if found.group == "description":
         if config.format not in ("auto", "code", "mediawiki") or is_folder(piece.url):
             return False
-        if not reason and not account.reads_folders():
-            reason = "description"
         if piece.start == 0 and not survey.is_documents:
             _check_dataset(piece)
     if reason:

@@ -20,7 +20,7 @@ import json
 import struct
 import zlib
 from array import array
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -131,19 +131,24 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         "reader": asdict(config.reader),
         "blocks": [[block.name, block.start, block.end] for block in blocks],
     }
-    # Record how this job has read its files, so that `_build_read` reads them in the same way later.
-    formats = {config.reader.format, *(find_type(block.url).format for block in blocks)}
-    if "mediawiki" in formats and not account.keeps_wiki_holes():
-        head["whole_sentences"] = True
-    if formats - {"auto", "jsonl", "mediawiki"} and account.reads_whole_files():
-        head["whole_files"] = True
-    if account.has_text_cells():
-        head["text_cells"] = True
+    head |= dict.fromkeys(_list_reading_rules(config.reader.format, [block.url for block in blocks]), True)
+    head["text_cells"] = True
     for port, index in indexes.items():
         with task.output(f"{port}/{task.shard_name}{EXTENSION}") as file:
             index.write(file, head)
         task.counters.add(f"{port}_documents", len(index.ends))
         task.counters.add(f"{port}_tokens", index.ends[-1] if index.ends else 0)
+
+
+def _list_reading_rules(reader_format: str, names: Iterable[str]) -> list[str]:
+    """Return the keys by which an index's head states the rules that divided its files into documents."""
+    formats = {reader_format, *(find_type(name).format for name in names)}
+    rules = []
+    if "mediawiki" in formats:
+        rules.append("whole_sentences")
+    if formats - {"auto", "jsonl", "mediawiki"}:
+        rules.append("whole_files")
+    return rules
 
 
 def _check_options(config: TokenizeConfig) -> None:
@@ -216,7 +221,7 @@ class TextShard:
                 got=tokenizer.sha256[:12],
                 fix="give the job the tokenizer that the index was made with",
             )
-        self._begin = tuple(map(int, head.get("begin", ())))  # indices of earlier releases have none
+        self._begin = tuple(map(int, head.get("begin", ())))  # a head may lack this key
         self._config = TokenizeConfig(loss_spans_key=str(head["loss_spans_key"]))
         self._read_piece = _build_read(head)
         self._blocks = [_resolve(url, documents, *block) for block in head["blocks"]]
@@ -305,22 +310,29 @@ def read_indexed(url: str, documents: Mapping[str, Piece]) -> Iterator[Document]
 def _list_block(
     url: str, head: Mapping[str, Any], documents: Mapping[str, Piece], block: int
 ) -> list[Document]:
-    """Read the documents of one byte range that an index lists."""
+    """Read the documents of one byte range that an index lists.
+
+    Raises:
+        FormatError: the head lacks a rule by which the file is read, so its positions may be other documents.
+            ``TextShard`` needs no such check, since it compares each document with its checksum.
+    """
+    file_name = head["blocks"][block][0]
+    rules = _list_reading_rules(head["reader"]["format"], [file_name])
+    if find_type(file_name).format != "parquet" and not all(head.get(rule) for rule in rules):
+        raise FormatError(
+            "the text index may have divided a file into other documents than the reader does",
+            where=url,
+            got=file_name,
+            fix="build the index again, by running the recipe with a new --run-dir",
+        )
     piece = _resolve(url, documents, *head["blocks"][block])
     sized_piece = replace(piece, num_bytes=piece.num_bytes or storage.list_files(piece.url)[0].num_bytes)
     return list(_build_read(head)(sized_piece))
 
 
 def _build_read(head: Mapping[str, Any]) -> Callable[[Piece], Iterator[Document]]:
-    """Return a function that reads a file's byte range in the same way as the job that built the index."""
-    config = _block_reader(_reader_of(head["reader"]))
-    return functools.partial(
-        read_again,
-        config=config,
-        keeps_wiki_holes=not head.get("whole_sentences"),
-        reads_whole_files=bool(head.get("whole_files")),
-        has_text_cells=bool(head.get("text_cells")),
-    )
+    """Return a function that reads a file's byte range with the options of the job that built the index."""
+    return functools.partial(read_again, config=_block_reader(_reader_of(head["reader"])))
 
 
 def cut_index(

@@ -45,7 +45,6 @@ from tokenmill.data.vocabulary.tokenizer_training import (
 )
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, checker
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
@@ -293,9 +292,6 @@ def _write_shards(
     config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Sequence[Document]]
 ) -> None:
     """Encode the batches, and write one training shard and one held-out shard."""
-    # A job that an earlier release started stores no provenance. If a repair changed the bytes of its shards,
-    # the training runs on them would lose their checkpoints.
-    has_provenance = config.provenance and has_change(task, Change.PROVENANCE)
     sources = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
     with contextlib.ExitStack() as stack:
         outputs = {}
@@ -307,7 +303,7 @@ def _write_shards(
                 tokenizer_sha256=tokenizer.sha256,
                 end_id=tokenizer.end_id,
                 has_mask=bool(config.loss_spans_key),
-                provenance=ProvenanceWriter(sources) if has_provenance else None,
+                provenance=ProvenanceWriter(sources) if config.provenance else None,
             )
         encoded_batches = _encode_batches(task, config, tokenizer, batches)
         chosen = choose_heldout(

@@ -4,7 +4,6 @@ A *port* is a named output of a job, which is a folder of files. Data jobs write
 also leaves out the documents that a user has removed from the run.
 """
 
-import functools
 import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -13,12 +12,10 @@ from typing import Literal
 
 from tokenmill.config.values import check_range
 from tokenmill.data.document import EXTENSION, ByteSink, Document, DocumentWriter, to_line
-from tokenmill.data.formats.earlier_rows import without_stale_cells
 from tokenmill.data.formats.tables import TableSink
 from tokenmill.data.removal_rules.frames import LayoutWriter, read_layout
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.data.row_text import RowText, write_back
-from tokenmill.data.task_reading import has_text_cells
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task, TaskOutput
 
@@ -131,7 +128,6 @@ class PortWriter:
         self._task = task
         self._config = config or WriterConfig()
         self._removals = read_run_rules(task)
-        self._writes_cells = functools.cache(lambda: has_text_cells(task))
         self._stem = f"{port}/{name or task.shard_name}"
         self._number = 0  # index of the current file
         self._bytes = 0  # uncompressed bytes in the current file
@@ -185,8 +181,6 @@ class PortWriter:
         """Return the document with any change of its text written back into its table row's columns."""
         if document.row_layout is None or not document.row_layout.text_from:
             return document
-        if not self._writes_cells():
-            return without_stale_cells(document)
         if RowText(document).text == document.text:
             return document
         updated = replace(document)  # the caller may still use the original

@@ -20,7 +20,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import Account, ReaderConfig, read_lazily
+from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.row_text import RowText
 from tokenmill.data.task_reading import account_of, keep_rows, report_reading
 from tokenmill.data.text.plain import encode_plain_forms
@@ -93,7 +93,7 @@ def sign_pieces(
     sort_keys = SortKeys(priority)
     ends: list[int] = []
     compares_text = task.job.config.get("by") not in ("id", "url")
-    other_content = _OtherContent(task, account)
+    other_content = _OtherContent(task)
 
     def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
@@ -152,9 +152,8 @@ class _OtherContent:
     count as the same text.
     """
 
-    def __init__(self, task: Task, account: Account) -> None:
+    def __init__(self, task: Task) -> None:
         self._task = task
-        self._account = account
         self.system_prompts = SystemPrompts.ABSENT
 
     def add_to_hashes(self, batch: Sequence[Document], hashes: Rows) -> None:
@@ -163,7 +162,7 @@ class _OtherContent:
             return
         for index, document in enumerate(batch):
             layout = document.row_layout
-            if not (layout and layout.text_from and (layout.is_whole or self._account.has_text_cells())):
+            if not (layout and layout.text_from):
                 continue
             row = RowText(document)
             if self.system_prompts == SystemPrompts.ABSENT and row.system_prompts:

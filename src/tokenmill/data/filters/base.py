@@ -100,11 +100,6 @@ class Block:
         """The block's index in the config's list of blocks, which errors use in their suggested fix."""
         self.document_guard: DocumentGuard | None = None
         """Skips the documents on which the block fails. It is None outside a job, where errors are raised."""
-        self.writes_cells: Callable[[], bool] = lambda: True
-        """Returns whether changes of a joined text are written back into the row's columns or messages.
-
-        It returns False in a job that an earlier release started, whose blocks only see the joined text.
-        """
 
     def run_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         """Run the block on batches, and yield each output document as its own batch.
@@ -128,13 +123,6 @@ class Block:
         document.annotate({"error": fault.detail})
         self.drop(document, fault.kind)
 
-    def has_cells(self, document: Document) -> bool:
-        """Return whether a change of a document's text must be written back into its source columns.
-
-        This applies to a text that was joined from the columns or messages of a row.
-        """
-        return has_joined_text(document) and self.writes_cells()
-
     def build_cell_rewrite(self) -> cell_rewriting.Rewrite | None:
         """Return a function that applies this block to one column value or message of a row.
 
@@ -155,7 +143,6 @@ class Block:
                 process=self.process,
                 rewrite=self.build_cell_rewrite(),
                 block_name=self.name,
-                writes_cells=self.writes_cells,
             )
         if self.document_guard is None:
             return process(documents)
@@ -227,7 +214,7 @@ class Filter(Block):
         ``pieces`` are consecutive parts of the text. If the text was joined from the columns or messages of a
         row, each piece is changed in the column or message that it came from.
         """
-        row = RowText(document) if self.has_cells(document) else None
+        row = RowText(document) if has_joined_text(document) else None
         if row is not None and row.text == document.text:
             spans = itertools.pairwise(itertools.accumulate(map(len, pieces), initial=0))
             row.replace_spans(document, list(itertools.compress(spans, is_removed)), replacement)
@@ -236,9 +223,9 @@ class Filter(Block):
         document.text = "".join([replacement if removed else piece for piece, removed in marked])
 
     def _judge_document(self, document: Document) -> str | None:
-        # This is ``has_cells`` inlined, since every document passes here.
+        # This is ``has_joined_text`` inlined, since every document passes here.
         layout = document.row_layout
-        if layout is not None and layout.text_from and self.writes_cells():
+        if layout is not None and layout.text_from:
             return self.judge_row(document)
         return self.judge(document)
 

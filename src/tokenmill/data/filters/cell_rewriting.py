@@ -230,14 +230,13 @@ def process_with_unknown_block(
     process: Process,
     rewrite: Rewrite | None,
     block_name: str,
-    writes_cells: Callable[[], bool],
 ) -> Iterator[Document]:
     """Run a user's ``process`` generator, and write its text changes back into the columns of rows.
 
     The generator may change, copy or split rows. Raises ConfigError if a change cannot be written back.
     """
     inputs = _BlockInputs()
-    for result in process(inputs.record(documents, writes_cells)):
+    for result in process(inputs.record(documents)):
         if not inputs.has_rows:
             yield result
             continue
@@ -262,11 +261,11 @@ class _BlockInputs:
         """Whether any document so far had a text that was joined from cells."""
         return bool(self._layouts)
 
-    def record(self, documents: Iterator[Document], writes_cells: Callable[[], bool]) -> Iterator[Document]:
+    def record(self, documents: Iterator[Document]) -> Iterator[Document]:
         """Yield the same documents, and remember each one."""
         for document in documents:
             layout = document.row_layout
-            if layout is not None and layout.text_from and writes_cells():
+            if layout is not None and layout.text_from:
                 self._layouts[layout.text_from] = layout
                 self._text_hashes.add(hash(document.text))
                 self._text_hashes_by_id.setdefault(document.id, set()).add(hash(document.text))

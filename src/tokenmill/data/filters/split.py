@@ -12,7 +12,7 @@ from typing import Literal
 from tokenmill.config.values import check_range
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
-from tokenmill.data.row_text import read_cells
+from tokenmill.data.row_text import has_joined_text, read_cells
 from tokenmill.data.text.structure import Span, find_spans
 
 _ENDS = tuple(map(re.compile, (r"\n\s*\n", r"\n", r"[.!?。！？]\s*", r"\s")))
@@ -51,7 +51,7 @@ class Split(Block):
             if len(document.text) <= self._max_characters:
                 yield document
                 continue
-            row = read_cells(document) if self.has_cells(document) else None
+            row = read_cells(document) if has_joined_text(document) else None
             spans = find_spans(document.text) if self._keep_structure else []
             start = 0
             for index, text in enumerate(parts_of(document.text, self._max_characters, spans)):

@@ -2,8 +2,7 @@
 
 Every reader reports to an ``Account``. A record becomes a *document*, is *skipped* as valid but unwanted, or
 is *broken*. A *piece* is the byte range of a file that one shard reads. After reading, ``Account.check``
-compares the counts with the job's tolerance. The account also carries the switches by which a job that an
-earlier release started keeps that release's behaviour.
+compares the counts with the job's tolerance.
 """
 
 import contextlib
@@ -121,30 +120,6 @@ class Account:
     """Documents read despite an anomaly, by reason."""
     consent: Counter[str] = field(default_factory=Counter)
     """The number of ``pages`` that were checked for opt-outs, and the number with each signal."""
-    records_consent: Callable[[], bool] = lambda: True
-    """Whether pages get their opt-outs and licence as metadata."""
-    has_first_crawlers: Callable[[], bool] = lambda: False
-    """Whether only the first version's list of crawlers counts for opt-outs."""
-    reads_nested_names: Callable[[], bool] = lambda: True
-    """Whether ids and URLs are also looked for in nested objects."""
-    keeps_currency: Callable[[], bool] = field(default=lambda: True, kw_only=True)
-    """Whether an amount of money in a workbook is read with its currency and decimal places."""
-    reads_folders: Callable[[], bool] = lambda: True
-    """Whether the newer rules for folders apply.
-
-    Nested READMEs are then read, encodings are guessed, and enough files of a folder of documents must be
-    readable.
-    """
-    reads_whole_files: Callable[[], bool] = lambda: True
-    """Whether the reader includes content that earlier releases left out.
-
-    That is repeated and unnamed columns, TSV without quoting, superscripts in cells and styles, and a
-    folder's large text files and tables in other encodings.
-    """
-    reads_partitions: Callable[[], bool] = lambda: True
-    """Whether folders named ``column=value`` give columns to the rows of their files."""
-    has_text_cells: Callable[[], bool] = field(default=lambda: True, kw_only=True)
-    """False in a job that an earlier release started. Rows are then handled by ``earlier_rows``."""
     parse_flat_lines: Callable[[PackedLines, str], Sequence[object] | None] | None = field(
         default=None, kw_only=True
     )
@@ -165,8 +140,6 @@ class Account:
     """Whether text files in a folder of documents may have encodings that the user has not named."""
     allows_damage: bool = True
     """Whether a damaged document may be skipped."""
-    keeps_wiki_holes: Callable[[], bool] = field(default=lambda: False, kw_only=True)
-    """Whether a sentence of wikitext is kept even if the text of a template is missing from it."""
     num_wiki_sentences: int = field(default=0, kw_only=True)
     """The estimated number of sentences in the wiki articles that were read."""
     is_removed: Callable[[Document], bool] | None = None

@@ -8,9 +8,7 @@ whole by its first piece.
 The check that a table has a text column is also here, and the other readers of rows share it.
 
 A job that writes its rows out again must restore each column's type and exact values, so the reader records
-them. ``source.account.has_text_cells()`` selects how. Despite its name, it says nothing about the table: it
-is true for every new job, and false only for a job that a release before ``Change.TEXT_CELLS`` started. Such
-a job must keep the old behaviour, so that all its shards agree.
+them.
 """
 
 import contextlib
@@ -377,13 +375,12 @@ def _list_arrow_errors() -> tuple[type[Exception], ...]:
 
 def _build_documents(batch: Any, row: int, source: ReadContext) -> Iterator[ReadItem]:
     """Yield the documents of a batch, whose first row has the number ``row``."""
-    names = number_names(batch.schema.names) if source.account.reads_whole_files() else batch.schema.names
+    names = number_names(batch.schema.names)
     text_key = source.config.text_key
     may_be_raw = text_key in names and not source.account.packs_texts
     raw_texts = _read_long_texts(batch.column(names.index(text_key)), source) if may_be_raw else []
     columns = _convert_columns(batch, names, len(raw_texts), source)
-    # The rows may be written out again. In a job of an earlier release, only ``returns_table`` counts.
-    if source.returns_table or (source.keeps_rows and source.account.has_text_cells()):
+    if source.keeps_rows:  # the rows may be written out again
         source = _prepare_for_writing(batch, names, columns, source)
 
     # Build all documents at once if the batch allows that, since row by row is slower.
@@ -430,19 +427,18 @@ def _prepare_for_writing(
 
     ``columns`` is changed in place, so that bytes and infinite floats can be restored exactly.
     """
-    types = _describe_types(batch.schema, source)
+    types = describe_columns(batch.schema)
     if source.config.text_key in names and not source.returns_table:
         text_index = names.index(source.config.text_key)
         types[text_index] = _choose_text_type(types[text_index], columns[text_index])
     layout = RowLayout(types=tuple(zip(names, types, strict=True)))
-    if source.account.has_text_cells():  # earlier releases did not record which columns have NaN
-        layout = layout._replace(nan_columns=_list_nan_columns(layout, columns))
+    layout = layout._replace(nan_columns=_list_nan_columns(layout, columns))
     source = replace(source, layout=layout)
     for index, column in enumerate(batch.columns):
         # Leave the text as it is, so that it is the same in every job.
         is_text = names[index] == source.config.text_key and not source.returns_table
         if not is_text and _may_be_inexact(types[index], columns[index]):
-            columns[index] = _keep_column_exact(column, columns[index], source.account.has_text_cells())
+            columns[index] = _keep_column_exact(column, columns[index])
     return source
 
 
@@ -526,25 +522,6 @@ def _build_row_by_row(columns: Columns, positions: range, source: ReadContext) -
             yield document
 
 
-def _describe_types(schema: Any, source: ReadContext) -> list[str]:
-    """Return the type of each column, as ``RowLayout.types`` stores it."""
-    if source.account.has_text_cells():  # every job but those that an earlier release started
-        return describe_columns(schema)
-    return [orjson.dumps(_describe_type(kind)).decode() for kind in schema.types]
-
-
-def _describe_type(kind: Any) -> Any:
-    """Convert an Arrow type to a ``ColumnType``, for a job that an earlier release started."""
-    types = optional("pyarrow", "reading tables").types
-    if types.is_dictionary(kind):
-        return _describe_type(kind.value_type)
-    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        return [_describe_type(kind.value_type)]
-    if types.is_struct(kind):
-        return {field.name: _describe_type(field.type) for field in kind}
-    return "binary" if types.is_fixed_size_binary(kind) or types.is_binary_view(kind) else str(kind)
-
-
 def _may_be_inexact(declared: str, values: Sequence[Any]) -> bool:
     """Return whether a column needs ``_keep_exact``, which is slow."""
     if "binary" in declared:
@@ -588,29 +565,24 @@ def _has_infinity(values: Collection[Any]) -> bool:
     return any(_has_infinity(value.values() if isinstance(value, dict) else value) for value in containers)
 
 
-def _keep_column_exact(column: Any, values: Sequence[Any], has_maps: bool) -> Sequence[Any]:
-    """Apply ``_keep_exact`` to a column.
-
-    With ``has_maps``, the items of Arrow maps, which are tuples, are kept exact too. Earlier releases left
-    them out.
-    """
+def _keep_column_exact(column: Any, values: Sequence[Any]) -> Sequence[Any]:
+    """Apply ``_keep_exact`` to a column."""
     try:
-        sequences = (list, tuple) if has_maps else (list,)
-        return list(_keep_exact(column.to_pylist(), values, sequences))
+        return list(_keep_exact(column.to_pylist(), values))
     except (ValueError, OverflowError):  # ``_convert_column`` has repaired or marked such cells
         return values
 
 
-def _keep_exact(original: Any, value: Any, sequences: tuple[type[Sequence[Any]], ...]) -> Any:
+def _keep_exact(original: Any, value: Any) -> Any:
     """Return a JSON value from which the ``original`` Arrow value can be restored exactly.
 
     Bytes whose UTF-8 looks like hexadecimal are written in hexadecimal. Infinity becomes a string, since JSON
     would turn it into null.
     """
-    if isinstance(original, sequences):
-        return [_keep_exact(item, other, sequences) for item, other in zip(original, value, strict=True)]
+    if isinstance(original, list | tuple):  # the items of an Arrow map are tuples
+        return [_keep_exact(item, other) for item, other in zip(original, value, strict=True)]
     if isinstance(original, dict):
-        return {key: _keep_exact(original[key], value[key], sequences) for key in original}
+        return {key: _keep_exact(original[key], value[key]) for key in original}
     if isinstance(original, bytes) and HEXADECIMAL.fullmatch(value):
         return original.hex()
     return str(value) if isinstance(value, float) and math.isinf(value) else value

@@ -44,7 +44,7 @@ def read_csv(file: BinaryIO, source: ReadContext, delimiters: str = "") -> Itera
     if not source.is_first:
         return
     csv.field_size_limit(source.config.max_line_bytes)
-    if source.account.has_text_cells() and stored_text(file, source.uncounted()).form.mark_bytes:
+    if stored_text(file, source.uncounted()).form.mark_bytes:
         source = replace(source, layout=source.layout._replace(has_byte_order_mark=True))
 
     # Find the delimiter and the header in the first lines.
@@ -98,8 +98,6 @@ def _is_unquoted(file: BinaryIO, header: TableHeader, source: ReadContext) -> bo
     reading that loses fewer lines wins. The first quotation mark may come anywhere, so the whole file is
     read.
     """
-    if not source.account.reads_whole_files():
-        return False
     lines = itertools.islice(_preview_lines(file, source), max(0, header.num_above), None)
     if header.num_above >= 0 and next(lines, "").startswith('"'):
         return False
@@ -136,8 +134,7 @@ def _decode_lines(lines: Iterator[tuple[int, Line]], invalid: list[int]) -> Iter
 def _name_columns(header: TableHeader, source: ReadContext) -> list[str]:
     """Return the column names, with empty and repeated names numbered as in pandas."""
     names = header.names if source.layout.source == "xlsx" else list(map(unescape_formula, header.names))
-    if source.account.reads_whole_files():
-        names = number_names([name or f"{_UNNAMED}{index}" for index, name in enumerate(names)])
+    names = number_names([name or f"{_UNNAMED}{index}" for index, name in enumerate(names)])
     return names if source.form == "rows" else match_names(names, source.config)
 
 

@@ -59,11 +59,7 @@ def find_header(head: Sequence[str], delimiters: str, source: ReadContext) -> Ta
     rows_by_delimiter = {delimiter: _parse_head(head, delimiter) for delimiter in delimiters}
     if names := load_columns(source.piece.columns).names:
         return _build_given_header(list(names), rows_by_delimiter, source)
-    if source.account.reads_whole_files():
-        found = _by_names(rows_by_delimiter, source.config)
-    else:
-        found = _as_earlier_releases(rows_by_delimiter, source.config)
-    delimiter, index = found or _by_shape(rows_by_delimiter)
+    delimiter, index = _by_names(rows_by_delimiter, source.config) or _by_shape(rows_by_delimiter)
     row = rows_by_delimiter[delimiter][index] if rows_by_delimiter[delimiter] else []
     title_rows = [
         above
@@ -283,18 +279,6 @@ def _by_shape(rows_by_delimiter: Mapping[str, list[list[str]]]) -> tuple[str, in
 def _may_be_header(row: Sequence[str]) -> bool:
     """Return whether a row has several names, or one name after the unnamed index of a data frame."""
     return is_wide(row) or [bool(cell) for cell in row] == [False, True]
-
-
-def _as_earlier_releases(
-    rows_by_delimiter: Mapping[str, list[list[str]]], config: ReaderConfig
-) -> tuple[str, int] | None:
-    """Find the header as earlier releases did, so that the rows of their jobs do not change."""
-    if not config.text_key:
-        return next(iter(_by_known_names(rows_by_delimiter, config.known_columns)), None)
-    for delimiter, rows in rows_by_delimiter.items():
-        for index in _header_rows(rows, config):
-            return delimiter, index
-    return None
 
 
 def _by_known_names(

@@ -192,7 +192,7 @@ def _convert(kind: str, data: bytes, where: str, source: ReadContext, depth: int
         raise _build_error("too_large", where, f"more than {config.max_unpacked_bytes:,} bytes")
     assert source.office_worker is not None
     # The request is the converter's name, a colon and the file's bytes.
-    answer = source.office_worker.extract_bytes(f"{_choose_converter(kind, data, source)}:".encode() + data)
+    answer = source.office_worker.extract_bytes(f"{_choose_converter(kind, data)}:".encode() + data)
     if answer.reason:
         raise _build_error(_WORKER_REASONS.get(answer.reason, "damaged"), where, answer.detail)
     result = orjson.loads(answer.text)
@@ -234,12 +234,10 @@ def _correct_old_format(text: str, format_name: str, data: bytes, where: str) ->
     return marked
 
 
-def _choose_converter(kind: str, data: bytes, source: ReadContext) -> str:
+def _choose_converter(kind: str, data: bytes) -> str:
     """Return the name of the converter for a file. An office file may really be a MIME message."""
     if kind != "office":
         return kind
-    if not source.account.reads_whole_files():
-        return "earlier_office"  # an older job must keep its results
     return "mail" if _MIME.match(data) else kind
 
 

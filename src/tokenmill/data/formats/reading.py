@@ -18,7 +18,6 @@ from tokenmill.config.values import added, check_range
 from tokenmill.data.document import Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
-from tokenmill.data.formats.earlier_rows import choose_finder, remove_nested_text
 from tokenmill.data.formats.kept_rows import (
     find_spellings,
     list_cell_keys,
@@ -29,7 +28,7 @@ from tokenmill.data.formats.kept_rows import (
     spell_cells,
 )
 from tokenmill.data.formats.metadata import make_writable
-from tokenmill.data.formats.text_cells import is_conversation, join_cells, list_text_columns
+from tokenmill.data.formats.text_cells import CellFinder, is_conversation, join_cells, list_text_columns
 from tokenmill.data.row_layout import RowLayout
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError
@@ -262,7 +261,7 @@ class ReadContext:
     @functools.cached_property
     def may_have_conversations(self) -> bool:
         """Whether the text column may hold conversations as JSON. A column named ``text`` never does."""
-        return self._reads_text_rows and self.config.text_key != "text" and self.account.has_text_cells()
+        return self._reads_text_rows and self.config.text_key != "text"
 
     @functools.cached_property
     def _layouts(self) -> dict[tuple[Any, ...], RowLayout]:
@@ -282,7 +281,7 @@ class ReadContext:
 
         Such rows need a layout, which keeps these columns apart from the metadata that blocks add.
         """
-        return bool(load_columns(self.piece.columns).partitions) and self.account.reads_partitions()
+        return bool(load_columns(self.piece.columns).partitions)
 
     def whole(self) -> "ReadContext":
         """Return a context that reads to the end of the file, for formats that cannot be split."""
@@ -320,10 +319,7 @@ class ReadContext:
         self, page: bytes, encoding: str, http_head: bytes = b"", url: str = ""
     ) -> dict[str, Any]:
         """Return a page's opt-outs and licence as metadata, and count them. See ``terms_of_use.signals``."""
-        if not self.account.records_consent():
-            return {}
-        crawler_list_version: Literal[1, 2] = 1 if self.account.has_first_crawlers() else 2
-        signals = read_signals(page, encoding, http_head, url, crawler_list_version)
+        signals = read_signals(page, encoding, http_head, url)
         self.account.consent.update(["pages", *signals["opt_outs"]])
         return signals
 
@@ -376,7 +372,7 @@ class ReadContext:
         if has_other_keys or self.layout.big_integers:
             return True
         # A document's id is a string, so an integer id can only be restored with a layout.
-        return type(value.get("id")) is int and self.account.has_text_cells()
+        return type(value.get("id")) is int
 
     def _has_joined_text(self, value: Mapping[str, Any]) -> bool:
         """Return whether a record's text must be joined from a list, an object or a conversation.
@@ -387,7 +383,7 @@ class ReadContext:
         cell = value.get(self.config.text_key, _ABSENT)
         if type(cell) is str:
             return cell[:1] == "[" and self.may_have_conversations and is_conversation(cell)
-        return cell is not None and bool(self.config.text_key) and self.account.has_text_cells()
+        return cell is not None and bool(self.config.text_key)
 
     def _build_with_shared_layout(
         self, value: dict[str, Any], cells: Mapping[str, Any] | None, position: int, unit: str
@@ -448,7 +444,7 @@ class ReadContext:
             if text is None:  # handle the record like any other that may have no text
                 return self._build_document(value, position, unit)
 
-        has_text_cells = bool(text_from) and self.account.has_text_cells()
+        has_text_cells = bool(text_from)
         text_columns = list_text_columns(text_from, row) if has_text_cells else []
         document = self._build_document(value, position, unit, text, _list_metadata_keys(row, text_columns))
         if document is None:
@@ -470,15 +466,12 @@ class ReadContext:
 
     def _join_text(self, row: Mapping[str, Any], cells: Mapping[str, Any], keys: Sequence[str]) -> str | None:
         """Return the joined text of a row's cells, or None if the row counts as having no text."""
-        has_text_cells = self.account.has_text_cells()
         original_row = {**row, **cells}
-        if has_text_cells and isinstance(row.get("metadata"), dict):
+        if isinstance(row.get("metadata"), dict):
             original_row["metadata"] = row["metadata"]  # a layout does not keep the spelling of this column
-        text_cells = choose_finder(has_text_cells)(original_row, keys).cells
+        text_cells = CellFinder(original_row, keys).cells
         allows_empty_text = self.has_text_column and (self.returns_table or len(keys) > 1)
-        if allows_empty_text:
-            return join_cells(text_cells)
-        if has_text_cells and any(type(cell.value) is str for cell in text_cells):
+        if allows_empty_text or any(type(cell.value) is str for cell in text_cells):
             return join_cells(text_cells)
         return None
 
@@ -508,7 +501,7 @@ class ReadContext:
 
         # Read the stored document as it is. Keep the cells of a joined text and their layout, so that blocks
         # can write changes back.
-        keeps_cells = bool(layout.text_from) and config.text_key == "text" and self.account.has_text_cells()
+        keeps_cells = bool(layout.text_from) and config.text_key == "text"
         cell_keys = list_cell_keys(layout) if keeps_cells and config.metadata_keys is not None else []
         document = self._build_document(value, position, unit, kept_keys=cell_keys)
         if document and (has_default_keys or keeps_cells):
@@ -556,9 +549,8 @@ class ReadContext:
         if text is _ABSENT:
             text = value.pop(config.text_key, _ABSENT) if config.text_key else ""
         if text is not None and type(text) is not str:
-            text = self._find_other_text(value, text, f"{unit} {position}")
-            if text is None:
-                return None
+            self._count_other_text(value, text, f"{unit} {position}")
+            return None
         if text is None:
             self.account.skip("empty")
             return None
@@ -602,30 +594,22 @@ class ReadContext:
     def _find_nested(self, value: Any, key: str) -> str | int | None:
         """Return the id or URL at a dotted path. It also stays in the metadata, where a block may read it.
 
-        Returns None if there is none, and in a job of an earlier release that did not read nested names.
+        Returns None if there is none.
         """
         for part in key.split("."):
             value = value.get(part) if isinstance(value, dict) else None
-        return value if isinstance(value, str | int) and self.account.reads_nested_names() else None
+        return value if isinstance(value, str | int) else None
 
-    def _find_other_text(self, value: dict[str, Any], text: Any, where: str) -> str | None:
-        """Handle a record whose text key does not hold a string, by counting it and returning None.
-
-        Only in a job of an earlier release, a nested or joined text is returned instead.
-        """
+    def _count_other_text(self, value: dict[str, Any], text: Any, where: str) -> None:
+        """Count a record whose text key does not hold a string, as skipped or as broken."""
         key = self.config.text_key
         found = find_text({key: text} if text is not _ABSENT else value, key)
-        has_text_cells = self.account.has_text_cells()
-        if isinstance(found, str) and not has_text_cells:
-            remove_nested_text(value, key.split("."))
-            return found
-        if text == [] and has_text_cells:
+        if text == []:
             self.account.skip("empty")
         elif found is None or isinstance(found, str):  # a string here is JSON that lacks the path
             self.fault("no_text", where, f"the key {key!r} has no value")
         else:
             self.fault("text_type", where, f"the key {key!r} holds a {type(found).__name__}, not a string")
-        return None
 
 
 def _list_metadata_keys(row: Mapping[str, Any], columns: Sequence[str]) -> list[str]:

@@ -65,7 +65,7 @@ def _needs_cutting(file: BinaryIO, source: ReadContext) -> bool:
     # Each size includes a line feed. The last line's is not part of the text, hence the limit's extra byte.
     line_sizes = (len(bytes(line).rstrip(b"\r")) + 1 for _, line in read_lines_of(file, source.uncounted()))
     text_sizes = itertools.accumulate(line_sizes)
-    return account.reads_whole_files() and any(size > max_bytes + 1 for size in text_sizes)
+    return any(size > max_bytes + 1 for size in text_sizes)
 
 
 def _cut_file(file: BinaryIO, source: ReadContext) -> Iterator[tuple[int, bytes]]:
@@ -116,7 +116,7 @@ def may_guess_encoding(source: ReadContext) -> bool:
     if source.config.text_unit != "file" or source.config.encoding:
         return False
     survey = source.account.files.survey
-    is_declared = source.config.input_kind == "documents" and source.account.reads_whole_files()
+    is_declared = source.config.input_kind == "documents"
     is_document = survey.is_documents and (survey.num_readable > 1 or is_declared)
     return source.account.guesses_encodings and is_document
 
@@ -128,7 +128,7 @@ def _document(
     if not data.strip():
         return
     guess = decode_by_guess(data) if may_guess_encoding(source) else None
-    if guess is None or not source.account.reads_folders():
+    if guess is None:
         text = source.repair(data.decode("utf-8", "surrogateescape"))
     elif b"\0" in data:
         source.account.skip_file(source.piece, "binary", "(the file is not text)")

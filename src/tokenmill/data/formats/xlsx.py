@@ -58,8 +58,7 @@ def read_xlsx(file: BinaryIO, source: ReadContext) -> Iterator[Document]:
     csv_text = io.StringIO()
     number_formats: list[tuple[str, ...]] = []
     try:
-        if source.account.reads_whole_files():
-            content = _mark_raised_text(content)
+        content = _mark_raised_text(content)
         with warnings.catch_warnings():
             # openpyxl warns about styles, drawings and other parts that hold no cells.
             warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
@@ -144,7 +143,7 @@ def _read_rows(
                 source.fault("cell", f"sheet {sheet_name}", problem)
                 yield []
             else:
-                yield [format_cell(cell, source.account.keeps_currency()) for cell, _ in cell_pairs] or [""]
+                yield [format_cell(cell) for cell, _ in cell_pairs] or [""]
 
 
 def _read_merged_ranges(sheet: Any) -> dict[int, list[_Range]]:

@@ -26,7 +26,6 @@ from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -100,10 +99,9 @@ class DatasetPublishConfig:
 def run_survey(config: SurveyConfig, task: Task) -> None:
     """Find the types of the shard's columns, and count its opt-outs and licences."""
     keeps_columns = config.keep_columns
-    keeps_rows = keeps_columns or has_change(task, Change.TEXT_CELLS)
-    survey = Survey(keeps_columns=keeps_columns, keeps_rows=keeps_rows)
+    survey = Survey(keeps_columns=keeps_columns, keeps_rows=True)
     for batch in read_published(task, config.reader, keeps_rows=True, keeps_columns=keeps_columns):
-        if survey.keeps_rows and not keeps_columns:
+        if not keeps_columns:
             restore_infinities(batch)
         survey.add_batch(batch)
     with task.output(f"survey/{task.shard_name}.json") as file:

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.terms_of_use.licences import absolute_url, read_licence
-from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION, Version
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
 from tokenmill.data.terms_of_use.tags import Tag, find_tags
 
 Signal = Literal["robots_header", "robots_meta", "tdm_header", "tdm_meta", "robots_txt"]
@@ -24,14 +24,8 @@ _AGAINST_USE = ("noindex", "noarchive", "nocache")
 """Directives meant for search engines. They count as opt-outs only if they name an AI crawler."""
 DIRECTIVES = (*_AGAINST_AI, *_AGAINST_USE, "nosnippet", "noimageai")
 """The directives that are recorded."""
-_OPT_OUTS = {
-    version: {*_AGAINST_AI, *map(":".join, product(crawlers, (*_AGAINST_AI, *_AGAINST_USE)))}
-    for version, crawlers in CRAWLERS_BY_VERSION.items()
-}
-"""For each version of the list of crawlers, the directives that count as opt-outs.
-
-They have the forms that ``_read_directives`` yields.
-"""
+_OPT_OUTS = {*_AGAINST_AI, *map(":".join, product(AI_CRAWLERS, (*_AGAINST_AI, *_AGAINST_USE)))}
+"""The directives that count as opt-outs, in the forms that ``_read_directives`` yields."""
 _WITH_VALUE = lazy_pattern(r"(?:max[-_][a-z_-]{1,20}|unavailable[-_]after)\s*+:\s*+[^\s,;]*")
 """Matches a setting with a value, such as "max-snippet: 20", whose name is not a crawler."""
 _WORD = lazy_pattern(r"([\w*-]++)(?:/[\d.]++)?(\s*+:(?!\s*+-?\d))?")
@@ -47,17 +41,12 @@ _LINK = lazy_pattern(r"""<([^<>]*+)>[^<]*?;\s*+rel\s*+=\s*+(?:"([^"<]*+)"|(\w+))
 """Matches a link in a ``Link`` header. The groups are its URL, and its quoted or unquoted ``rel``."""
 _FOR_ALL = ("robots", "x-robots-tag", "*", "all")
 """The names under which directives apply to all crawlers."""
-_TAG_NAMES = {
-    version: {*_FOR_ALL, *crawlers, "googlebot", "bingbot"}
-    for version, crawlers in CRAWLERS_BY_VERSION.items()
-}
-"""For each version of the list of crawlers, the headers and meta tags that may hold directives."""
+_TAG_NAMES = {*_FOR_ALL, *AI_CRAWLERS, "googlebot", "bingbot"}
+"""The headers and meta tags that may hold directives."""
 _Fields = Sequence[tuple[str, str]]
 
 
-def read_signals(
-    page: bytes, encoding: str, http_head: bytes = b"", url: str = "", version: Version = 2
-) -> dict[str, Any]:
+def read_signals(page: bytes, encoding: str, http_head: bytes = b"", url: str = "") -> dict[str, Any]:
     """Return the opt-out and licence metadata of a page. The key ``opt_outs`` is always present.
 
     Args:
@@ -65,7 +54,6 @@ def read_signals(
         encoding: the page's encoding.
         http_head: the header lines of the HTTP response.
         url: the page's URL, for resolving relative links.
-        version: the version of the list of AI crawlers.
     """
     if encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32")):
         page = page.decode(encoding, "replace").encode()
@@ -81,12 +69,10 @@ def read_signals(
     ]
 
     directives_by_signal = {
-        "robots_header": set(_read_directives(headers, version)),
-        "robots_meta": set(_read_directives(metas, version)),
+        "robots_header": set(_read_directives(headers)),
+        "robots_meta": set(_read_directives(metas)),
     }
-    opt_outs = [
-        signal for signal, directives in directives_by_signal.items() if directives & _OPT_OUTS[version]
-    ]
+    opt_outs = [signal for signal, directives in directives_by_signal.items() if directives & _OPT_OUTS]
     metadata: dict[str, Any] = {"opt_outs": opt_outs + _read_reservations(headers, metas)}
     if all_directives := directives_by_signal["robots_header"] | directives_by_signal["robots_meta"]:
         metadata["robots_directives"] = sorted(all_directives)
@@ -99,10 +85,10 @@ def _meta_name(attributes: dict[str, str]) -> str:
     return (attributes.get("name") or attributes.get("http-equiv") or attributes.get("property", "")).lower()
 
 
-def _read_directives(fields: _Fields, version: Version) -> Iterator[str]:
+def _read_directives(fields: _Fields) -> Iterator[str]:
     """Yield each robots directive, as ``DIRECTIVE`` if it is for all crawlers, else ``CRAWLER:DIRECTIVE``."""
     for name, value in fields:
-        if name not in _TAG_NAMES[version]:
+        if name not in _TAG_NAMES:
             continue
         crawler = name
         for word, colon in _WORD.findall(_WITH_VALUE.sub(" ", value.lower())):

@@ -7,7 +7,7 @@ two show how a page's wikitext is converted to plain text.
     piece ─snapshots─> HTML ─reader, rendered, sections─> Document
 
     wikitext ─preprocess─> mwparserfromhell ─render─> text with ``marks`` ─layout, sentences, sections─> text
-                                                └─ templates, quantities, french, earlier; tables
+                                                └─ templates, quantities, french; tables
 
 >>> from tokenmill.data.wiki.render import render_page
 >>> from tokenmill.data.wiki.site import WikiSite

@@ -3,8 +3,7 @@
 This is the last step of ``render`` (wikitext) and ``rendered`` (HTML), and gives the same form as the
 extractor for web pages. The text arrives with the control characters of ``marks``. A *hole* is a place where
 a template or tag could not be written. A sentence with a hole would be missing words, so it is left out.
-With ``keeps_holes``, the former behaviour, such a sentence is kept. The *shelf* (``marks.Shelf``) holds the
-texts for which the marked text has placeholders.
+The *shelf* (``marks.Shelf``) holds the texts for which the marked text has placeholders.
 """
 
 import itertools
@@ -59,9 +58,8 @@ class Article:
 class ArticleWriter:
     """Converts the marked text of one page into its final text."""
 
-    def __init__(self, shelf: marks.Shelf, *, keeps_holes: bool = False) -> None:
+    def __init__(self, shelf: marks.Shelf) -> None:
         self._shelf = shelf
-        self._keeps_holes = keeps_holes
         self._left_out_of_tables: dict[str, int] = {}
         """The number of sentences left out of each table, by the table's placeholder."""
         self._numbers: list[int] = []
@@ -96,13 +94,13 @@ class ArticleWriter:
 
     def _drop_broken_sentences(self, marked: str) -> str:
         """Return a line without the sentences that have a hole."""
-        if self._keeps_holes or marks.LOST not in marked:
+        if marks.LOST not in marked:
             return marked
         return "".join(sentence for sentence in split_sentences(marked) if marks.LOST not in sentence)
 
     def _count_broken_sentences(self, marked: str) -> int:
         """Count the sentences of a line that are left out because they have a hole."""
-        if self._keeps_holes or marks.LOST not in marked:
+        if marks.LOST not in marked:
             return 0
         return sum(marks.LOST in sentence for sentence in split_sentences(marked))
 
@@ -127,8 +125,7 @@ class ArticleWriter:
         """Yield the finished lines of a page, converting each run of marked lines of one kind together."""
         all_lines = marked.split("\n")
         kinds = list(map(_find_kind, all_lines))
-        if not self._keeps_holes:
-            _join_holes(all_lines, kinds)
+        _join_holes(all_lines, kinds)
         for kind, group in itertools.groupby(zip(kinds, all_lines, strict=True), key=lambda pair: pair[0]):
             lines = [line for _, line in group]
             if kind not in ("item", "hidden"):

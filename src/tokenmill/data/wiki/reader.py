@@ -153,11 +153,7 @@ def _render_wikitext(
     If the conversion fails, the reason is counted and the result is None.
     """
     title = page.fields["title"]
-    request = {
-        "site": site,
-        "text": page.revision.get("text", ""),
-        "keeps_holes": source.account.keeps_wiki_holes(),
-    }
+    request = {"site": site, "text": page.revision.get("text", "")}
     answer = worker.extract_bytes(orjson.dumps(request))
     if answer.reason:
         is_slow = answer.reason == "cpu_limit"

@@ -16,7 +16,6 @@ import orjson
 from tokenmill.base.extras import optional
 from tokenmill.data.wiki import marks
 from tokenmill.data.wiki.arguments import Arguments
-from tokenmill.data.wiki.earlier import expand_earlier
 from tokenmill.data.wiki.layout import Article, ArticleWriter
 from tokenmill.data.wiki.preprocess import preprocess, unescape
 from tokenmill.data.wiki.site import WikiSite
@@ -58,7 +57,7 @@ def wiki_extractor(options: frozenset[str]) -> Callable[[bytes], str]:
 
     def extract(request: bytes) -> str:
         page = orjson.loads(request)
-        article = render_page(page["text"], WikiSite(**page["site"]), keeps_holes=page["keeps_holes"])
+        article = render_page(page["text"], WikiSite(**page["site"]))
         return orjson.dumps(article).decode()
 
     return extract
@@ -69,18 +68,15 @@ def _load_parser() -> Any:
     return optional("mwparserfromhell", "reading MediaWiki dumps", "wikipedia")
 
 
-def render_page(wikitext: str, site: WikiSite, *, keeps_holes: bool = False) -> Article:
-    """Convert a page's wikitext to plain text, without its title.
-
-    ``keeps_holes`` selects the former rules in ``earlier``, which keep sentences that lack a template's text.
-    """
+def render_page(wikitext: str, site: WikiSite) -> Article:
+    """Convert a page's wikitext to plain text, without its title."""
     shelf = marks.Shelf()
-    layout = ArticleWriter(shelf, keeps_holes=keeps_holes)
+    layout = ArticleWriter(shelf)
     # An unpaired '' would make the parser give up on the table or template around it.
     tree = _load_parser().parse(preprocess(wikitext, shelf), skip_style_tags=True)
-    renderer = _Renderer(site, shelf, layout, keeps_holes)
+    renderer = _Renderer(site, shelf, layout)
     article = layout.write_article(_choose_variants(renderer.render(tree), site))
-    return article if keeps_holes else replace(article, shortened=sorted(renderer.shortened))
+    return replace(article, shortened=sorted(renderer.shortened))
 
 
 def _choose_variants(marked: str, site: WikiSite) -> str:
@@ -99,9 +95,8 @@ def _choose_variants(marked: str, site: WikiSite) -> str:
 class _Renderer:
     """Converts the parsed nodes of one page to marked text."""
 
-    def __init__(self, site: WikiSite, shelf: marks.Shelf, layout: ArticleWriter, keeps_holes: bool) -> None:
+    def __init__(self, site: WikiSite, shelf: marks.Shelf, layout: ArticleWriter) -> None:
         self.shortened: set[str] = set()
-        self._keeps_holes = keeps_holes
         self._site = site
         self._shelf = shelf
         self._layout = layout
@@ -169,12 +164,9 @@ class _Renderer:
             # The template shows a flag and a country's name. Without the code, the row would have no subject.
             return written_name
         arguments = Arguments(parsed_arguments, self._render_unindented, self._shelf, self._site.language)
-        if self._keeps_holes:
-            text = expand_earlier(name, written_name, arguments)
-        else:
-            text, is_shortened = expand_template(name, arguments)
-            if is_shortened:
-                self.shortened.add(name)
+        text, is_shortened = expand_template(name, arguments)
+        if is_shortened:
+            self.shortened.add(name)
         if text is not None:
             return _protect_ends(text) or marks.NOTHING
         lost_name = marks.CONTROL.sub("", name.partition(":")[0] or name)

@@ -43,17 +43,13 @@ def read_sparse_sheets(content: bytes) -> Iterator[tuple[str, list[dict[int, str
                 continue
             sheet.reset_dimensions()  # otherwise every row would be as wide as the widest
             rows = (
-                {
-                    cell.column: format_cell(cell, keeps_currency=True)
-                    for cell in row
-                    if cell.value is not None
-                }
+                {cell.column: format_cell(cell) for cell in row if cell.value is not None}
                 for row in filter(None, sheet.rows)
             )
             yield sheet.title, list(filter(None, rows))
 
 
-def format_cell(cell: Any, keeps_currency: bool) -> str:
+def format_cell(cell: Any) -> str:
     """Return a cell's value as text.
 
     Dates are written in ISO 8601, and numbers with the 15 significant digits that Excel keeps.
@@ -64,8 +60,7 @@ def format_cell(cell: Any, keeps_currency: bool) -> str:
     if isinstance(value, bool):
         return str(value).upper()
     if isinstance(value, int | float):
-        money = _format_money(value, cell.number_format) if keeps_currency else ""
-        return money or _format_number(value, cell.number_format)
+        return _format_money(value, cell.number_format) or _format_number(value, cell.number_format)
     if isinstance(value, datetime.datetime) and value.time() == datetime.time():
         return value.date().isoformat()
     text = _RAISED.sub(_format_raised, str(value).replace(RAISED_END + RAISED_START, ""))

@@ -61,9 +61,8 @@ def _convert(kind: str, data: bytes, max_bytes: int) -> dict[str, Any]:
     """Return a file's format, text and attachments, and the kinds of content that were left out."""
     parts: list[Part]
     left_out = []
-    # "earlier_office" reproduces the output of older jobs, which mark fewer superscripts.
-    if kind in ("office", "earlier_office"):
-        kind, text = convert_document(data, max_bytes, marks_all=kind == "office")
+    if kind == "office":
+        kind, text = convert_document(data, max_bytes)
         parts = [text]
         left_out = find_left_out(data)
     elif kind == "mail":

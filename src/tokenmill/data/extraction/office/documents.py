@@ -33,14 +33,12 @@ _RTF_ESCAPE = re.compile(rb"\\[\\{}]")
 _HEAD_BYTES = 4096
 
 
-def convert_document(data: bytes, max_bytes: int, *, marks_all: bool = True) -> tuple[str, str]:
+def convert_document(data: bytes, max_bytes: int) -> tuple[str, str]:
     """Return the format and the text of a file.
 
     Args:
         data: the file's content.
         max_bytes: the largest size to which a ZIP-based file may unpack.
-        marks_all: whether to also mark superscripts that come from a Word style or are in a workbook's cell.
-            Older jobs did not mark them.
     """
     anydoc = optional("anydoc", "reading office documents")
     text_box_html = ""
@@ -49,7 +47,7 @@ def convert_document(data: bytes, max_bytes: int, *, marks_all: bool = True) -> 
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             check_package(archive, max_bytes)
             text_box_html = write_text_boxes(archive)
-            data = prepare_package(archive, marks_all=marks_all) or data
+            data = prepare_package(archive) or data
             sheets = (name for name in archive.namelist() if name.startswith("xl/worksheets/"))
             if any(_count_empty_cells(archive.read(name)) > _MAX_EMPTY_CELLS for name in sheets):
                 return "xlsx", write_whole_page(_write_large_workbook(data) + text_box_html)

@@ -90,13 +90,12 @@ _EDITS = {
 """For each pattern of member names, the substitutions to apply to those archive members."""
 
 
-def prepare_package(archive: zipfile.ZipFile, *, marks_all: bool = True) -> bytes | None:
+def prepare_package(archive: zipfile.ZipFile) -> bytes | None:
     """Return an edited copy of a document's ZIP archive, or None if the archive needs no edits.
 
-    The archive must have passed ``check_package``. With ``marks_all``, superscripts that come from a Word
-    style or are in a workbook's cell are marked too.
+    The archive must have passed ``check_package``.
     """
-    superscript_patterns = _RAISED_TEXTS + (_list_extra_superscript_patterns(archive) if marks_all else [])
+    superscript_patterns = _RAISED_TEXTS + _list_extra_superscript_patterns(archive)
     edited = {}
     for name in archive.namelist():
         if name.endswith((".xml", "html", ".htm")):
