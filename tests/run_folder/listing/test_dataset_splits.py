@@ -49,7 +49,6 @@ def write_files(folder, names):
             pq.write_table(pa.table({"text": [name]}), path)
         else:
             contents = {".csv": f"text\n{name}\n", ".jsonl": json.dumps({"text": name}), ".md": CARD}
-            contents[".json"] = json.dumps([{"text": name}])
             path.write_text(contents.get(path.suffix, name))
     return folder
 
@@ -120,7 +119,6 @@ def test_config_and_split_path_options_select_the_data_set_files(tmp_path):
         ("train.csv test.csv", "/train.csv#split=train", ConfigError, "not a folder"),
         ("train.csv test.csv", "/*.csv#split=train", ConfigError, "not a folder"),
         ("train/a.csv train/b.csv train/c.jsonl", "#split=train", InputError, "several formats"),
-        ("train/a.csv train/b.csv train/c.json", "#split=train", InputError, "several formats"),
         ("train.pdf", "#split=train", InputError, "no data files"),
         ("README.md en/a-1.csv", "#split=test", FormatError, "no file matches en/kept-apart.csv"),
         ("dataset_dict.json train/a.csv", "#split=train", FormatError, "save the data set again"),
@@ -129,6 +127,15 @@ def test_config_and_split_path_options_select_the_data_set_files(tmp_path):
 def test_invalid_data_set_config_or_split_is_rejected_with_a_fix(tmp_path, names, path, error, words):
     with pytest.raises(error, match=words):
         list_input(f"{write_files(tmp_path, names)}{path}")
+
+
+def test_small_json_file_in_a_split_of_another_format_is_refused_if_it_has_rows(tmp_path):
+    write_files(tmp_path, "train/a.csv train/b.csv")
+    (tmp_path / "train/c.json").write_text('{"rows": 2}')
+    assert list_paths(tmp_path, "#split=train") == ["train/a.csv", "train/b.csv"]
+    (tmp_path / "train/c.json").write_text('[{"text": "more"}]')
+    with pytest.raises(InputError, match="several formats"):
+        list_input(f"{tmp_path}#split=train")
 
 
 @pytest.mark.parametrize(
