@@ -107,7 +107,6 @@ def test_fallback_for_a_missing_private_api_gives_the_same_result_and_warns_once
 def test_installed_libraries_have_every_private_api_that_tokenmill_uses(monkeypatch):
     monkeypatch.setattr(internals, "_verdicts", {})
     names = [f"numba.core.{name}" for name in jit._CACHE_INTERNALS]
-    names.extend(jit.shortcuts.REPLACEMENTS)
     names.extend(internals._NUM_PARAMETERS)
     for path in PACKAGE.rglob("*.py"):
         source = path.read_text()

@@ -6,6 +6,6 @@
 - ``installer``: builds the install command that an error suggests for a missing package.
 - ``internals``: checks that the private names that tokenmill uses in other libraries exist.
 - ``code_digests``: hashes loaded code, so that a later process can detect an edit.
-- ``deferred``: regular expressions and dataclass methods that are compiled on first use.
+- ``deferred``: regular expressions that are compiled on first use.
 - ``quantities``: parses durations and sizes in the formats of ``sbatch``.
 """

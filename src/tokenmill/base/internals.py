@@ -43,7 +43,6 @@ _NUM_PARAMETERS = {
     "numba.core.codegen.CPUCodeLibrary._get_module_for_linking": 1,
     "numba.core.codegen.CPUCodegen.magic_tuple": 1,
     "numba.core.compiler.CompileResult._reduce": 1,
-    "numba.core.dispatcher.Dispatcher.get_call_template": 3,
     "numba.core.runtime.rtsys.initialize": 1,
     "numba.core.serialize.dumps": 1,
     "oxmsg.properties.Properties": 2,

@@ -31,7 +31,6 @@ import typer
 from typer.core import TyperGroup
 
 from tokenmill.api.stream_encoding import adapt_streams
-from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import use_utf8
 from tokenmill.cli.command import WANTS_JSON, app, print_json_error, refuse_usage, show_errors
 from tokenmill.cli.parsing.other_commands import advise_command, correct_command, translate_command
@@ -190,7 +189,6 @@ def main() -> None:
     """Entry point of the command line."""
     use_utf8()
     adapt_streams()
-    defer_dataclass_methods()
     set_threshold(200_000)  # collect less often: imports create many objects and no garbage
     atexit.register(freeze)  # skips the garbage collection at exit
     app(prog_name="tokenmill")

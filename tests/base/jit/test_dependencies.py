@@ -10,7 +10,7 @@ import types
 import numba
 import pytest
 
-from tokenmill.base.jit import cache, dependencies, shortcuts, stale
+from tokenmill.base.jit import dependencies, stale
 
 HELPERS = """
 import collections, enum
@@ -123,11 +123,6 @@ def test_kernel_digest_raises_for_a_dependency_that_it_cannot_inspect(value):
 def test_kernel_cache_key_distinguishes_namedtuples_by_field_order():
     first, second = (numba.typeof((collections.namedtuple("P", names)(1, 2), 0)) for names in ("a b", "b a"))
     assert dependencies.describe_type(first) != dependencies.describe_type(second)
-
-
-def test_every_module_that_patches_numba_is_part_of_the_compiler_digest():
-    modules = {each.__module__.rpartition(".")[2] for each in shortcuts.REPLACEMENTS.values()}
-    assert modules < set(cache._COMPILER_MODULES)
 
 
 def test_kernel_cache_cleanup_removes_replaced_and_long_unused_files(tmp_path):

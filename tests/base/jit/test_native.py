@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 import tokenmill.data
 from tokenmill.base.extras import optional
-from tokenmill.base.jit import compiled, compiled_lean
+from tokenmill.base.jit import compiled, compiled_lean, compiled_numeric
 from tokenmill.errors import MissingExtraError
 
 FOLDER = Path(tokenmill.data.__file__).parent
@@ -72,6 +72,20 @@ def test_compiled_decorator_produces_a_working_kernel() -> None:
         return values * 2
 
     assert double(np.arange(3)).tolist() == [0, 2, 4]
+
+
+def test_callee_does_not_inherit_the_error_model_of_its_first_caller() -> None:
+    @compiled_lean
+    def divide(above: float, below: float) -> float:
+        return above / below
+
+    @compiled_numeric
+    def invert(below: float) -> float:
+        return divide(1.0, below)
+
+    assert invert(2.0) == 0.5
+    with pytest.raises(ZeroDivisionError):
+        divide(1.0, 0.0)
 
 
 def test_missing_optional_package_error_names_the_extra_to_install() -> None:

@@ -23,7 +23,6 @@ from typing import NoReturn
 
 from tokenmill import storage
 from tokenmill.base import system
-from tokenmill.base.deferred import defer_dataclass_methods
 from tokenmill.base.environment import variables
 from tokenmill.base.internals import has_internal
 from tokenmill.base.jit import ahead
@@ -167,7 +166,6 @@ def preload(job: Job, *, has_gpus: bool, with_tables: bool = False) -> None:
         _import_all(_COMMON_MODULES)
         if not family:
             return
-        defer_dataclass_methods()
         function, _ = values.load_entry(job.entry)
         declared = getattr(function, "preloads", Preloads())
         modules = [*declared.modules, *declared.list_modules(job.config)]

@@ -6,7 +6,6 @@
 
 ``pending`` defers importing Numba until the first kernel call, ``compiling`` compiles in child processes,
 ``cache`` stores compiled code, ``folders`` chooses where, and ``ahead`` precompiles the kernels of a recipe.
-``shortcuts`` makes Numba compile faster.
 
 >>> optional("math", "an example").sqrt(16)
 4.0
@@ -14,7 +13,7 @@
 
 import functools
 import importlib.util
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 from tokenmill.base.extras import optional
@@ -23,12 +22,16 @@ from tokenmill.base.jit.cache import KernelFiles
 from tokenmill.base.jit.compiling import ForkingCache
 from tokenmill.base.jit.dependencies import note_options
 from tokenmill.base.jit.pending import kernel_of
-from tokenmill.base.jit.shortcuts import take_shortcuts
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _REORDERED = frozenset({"reassoc", "contract", "nsz"})
 """The LLVM fast-math flags that allow reordering, without those that assume there are no NaNs."""
+_DEFAULT_OPTIONS = {"_nrt": True, "forceinline": False, "fastmath": False, "error_model": "python"}
+"""Numba's defaults for the options that a kernel would otherwise inherit from its first caller.
+
+A kernel's code is stored, so it must not depend on which caller happened to be compiled first.
+"""
 _CACHE_INTERNALS = (
     "base.BaseContext.refresh",
     "bytecode.FunctionIdentity._unique_ids",
@@ -63,8 +66,7 @@ def compiled_lean(function: Function) -> Function:
     This makes calls of small functions 3x faster. The function must return only scalars, allocate no arrays
     (Numba rejects that) and call only lean functions. The caller keeps the arrays alive.
     """
-    # forceinline is given explicitly, or the function would inherit it from a caller.
-    return _compiled(function, _nrt=False, forceinline=False)
+    return _compiled(function, _nrt=False)
 
 
 def compiled_inline(function: Function) -> Function:
@@ -87,12 +89,13 @@ def _compiled(function: Function, **options: Any) -> Function:
     """Return a kernel whose dispatcher is created on first use, with these options for ``numba.njit``."""
     if importlib.util.find_spec("numba") is None:  # fail at import, not in the middle of a run
         _numba(function)
+    options = {**_DEFAULT_OPTIONS, **options}
     note_options(function, options)
     return cast("Function", kernel_of(function, functools.partial(_dispatcher, function, options)))
 
 
 def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
-    """Create the Numba dispatcher of a kernel, with tokenmill's disk cache and compile shortcuts."""
+    """Create the Numba dispatcher of a kernel, with tokenmill's disk cache."""
     numba = _numba(function)
     # Pass only the private options that this version of Numba has.
     if not has_internal("numba.core.cpu.CPUTargetOptions._nrt"):
@@ -103,10 +106,6 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     kernel = numba.njit(nogil=True, **options)(function)
     if numba.config.DISABLE_JIT:
         return kernel
-    if str(function.__module__).startswith("tokenmill."):
-        # tokenmill's kernels use no types from Numba's extensions, whose import costs more than loading a
-        # kernel.
-        kernel._compilation_chain_init_hook = lambda: None
 
     # Install our disk cache, and wrap it so that a child process compiles what the cache lacks.
     if not hasattr(kernel, "_cache"):
@@ -114,18 +113,7 @@ def _dispatcher(function: Function, options: Mapping[str, Any]) -> Any:
     elif all(has_internal(f"numba.core.{name}") for name in _CACHE_INTERNALS):
         kernel._cache = KernelFiles(numba, function)
         kernel._cache = ForkingCache(kernel)
-    take_shortcuts(kernel, lambda: numba.njit(nogil=True, no_cpython_wrapper=True, **options)(function))
-    if has_internal("numba.core.dispatcher.Dispatcher.get_call_template"):
-        kernel.get_call_template = functools.partial(_call_template, numba, kernel.get_call_template)
     return kernel
-
-
-def _call_template(
-    numba: Any, resolve: Callable[..., Any], types: Sequence[Any], named: Mapping[str, Any]
-) -> Any:
-    """Drop literal types in calls between kernels, or Numba would compile the callee once per constant."""
-    unliteral = numba.types.unliteral
-    return resolve(tuple(map(unliteral, types)), {name: unliteral(type_) for name, type_ in named.items()})
 
 
 def _numba(function: Function) -> Any:

@@ -31,11 +31,8 @@ from tokenmill.base.jit.dependencies import Description, UnknownDependencyError,
 from tokenmill.base.jit.folders import PACKAGE, KernelFolders, kernel_folders
 
 _FORMAT = "v2"
-_COMPILER_MODULES = ("__init__", "shortcuts", "linking", "lowering", "operations")
-_COMPILER = hash_text(
-    "".join((PACKAGE / f"native/{name}.py").read_text("utf-8") for name in _COMPILER_MODULES)
-)
-"""The digest of tokenmill's modules that affect how Numba compiles."""
+_COMPILER = hash_text(Path(__file__).with_name("__init__.py").read_text("utf-8"))
+"""The digest of the module that passes options to Numba."""
 _SETTINGS = ("BOUNDSCHECK", "OPT", "LOOP_VECTORIZE", "SLP_VECTORIZE", "DEBUGINFO_DEFAULT", "USING_SVML")
 """The Numba settings that are part of a file's name.
 
@@ -204,6 +201,7 @@ def own_folders() -> KernelFolders:
 def start_numba() -> None:
     """Initialise Numba as the first kernel call would, so that forks of this process need not."""
     pending.make_all()
+    importlib.import_module("numba.core.entrypoints").init_all()  # looks for installed extensions
     importlib.import_module("numpy.ma")  # Numba imports it to find the type of the first array
     _provide(["NRT_Free"], importlib.import_module("numba.core.registry").cpu_target.target_context)
 

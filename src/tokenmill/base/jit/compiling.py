@@ -94,11 +94,19 @@ class ForkingCache:
             return overload
         if not system.CAN_FORK:
             return self._compile_here(sig, target_context)
-        if _is_child.is_set():  # compile here, unless another child is already doing so
-            self._lock(fcntl.LOCK_EX, sig)
-        elif not self._compile_in_child(sig):
+        if _is_child.is_set():
+            return self._load_or_lock(sig, target_context)
+        if not self._compile_in_child(sig):
             return None
         return self._cache.load_overload(sig, target_context)
+
+    def _load_or_lock(self, sig: Any, target_context: Any) -> Any:
+        """Load a kernel that another child is compiling, or return None and keep its lock to compile it."""
+        self._lock(fcntl.LOCK_EX, sig)
+        overload = self._cache.load_overload(sig, target_context)
+        if overload is not None:
+            self._lock(fcntl.LOCK_UN, sig)
+        return overload
 
     def _compile_in_child(self, sig: Any) -> bool:
         with _waiting():

@@ -19,7 +19,6 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from tokenmill.base.deferred import read_members
 from tokenmill.base.jit.pending import PendingKernel
 
 DIGEST_CHARS = 16
@@ -142,7 +141,7 @@ class _Reader:
     def _list_members(self, kind: type) -> object:
         members = {
             name: member
-            for name, member in read_members(kind).items()
+            for name, member in vars(kind).items()
             if isinstance(member, types.FunctionType) or not name.startswith(("__", "_abc_"))
         }
         members.pop("__repr__", None)  # the __repr__ of a dataclass has mutable state
