@@ -4,8 +4,7 @@ Entries such as ``data.pipeline`` declare the estimate as their workload, which 
 shards.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.by_language import ByLanguageConfig
@@ -43,6 +42,8 @@ _SEGMENTER_SECONDS = 3000.0
 """The cost of word splitting with spaCy or jieba. It counts once, since filters share the split words."""
 _TEXT_SHARE = 0.085
 """The compressed size of the extracted text, as a share of the compressed crawl."""
+_EXTRACTED_SHARE = 0.6
+"""The share of the pages that reaches the extractor after the block ``page_language``."""
 _MIN_REJECTED = 0.001
 """The smallest share of rejected documents.
 
@@ -60,36 +61,10 @@ _KEPT_SHARES = {
 """The share of web text that each block keeps. Blocks that are not listed keep nearly all of it."""
 
 
-class _Rates(NamedTuple):
-    """The CPU seconds per GB of each extractor and each block."""
-
-    extractors: Mapping[str, float]
-    blocks: Mapping[str, float]
-    extracted_share: float
-    """The share of the pages that reaches the extractor after the block ``page_language``."""
-
-
-_RATES = _Rates(_EXTRACTOR_SECONDS, _BLOCKS, extracted_share=0.6)
-_FORMER_RATES = _Rates(
-    _EXTRACTOR_SECONDS | {"trafilatura": 1600.0}, _BLOCKS | {"page_language": 40.0}, extracted_share=1.0
-)
-
-
 def pipeline_workload(
     blocks: Sequence[object], reader_input: str, writer: WriterConfig, reader_format: str = "auto"
 ) -> Workload:
     """Estimate the workload of reading documents, passing them through ``blocks``, and writing them."""
-    return _estimate(blocks, reader_input, writer, reader_format, _RATES)
-
-
-def estimate_former_seconds(blocks: Sequence[object], reader_format: str) -> float:
-    """Return a pipeline's CPU seconds per GB as edition 9 estimated them, for the budgets of its runs."""
-    return _estimate(blocks, "", WriterConfig(), reader_format, _FORMER_RATES).seconds_per_gb
-
-
-def _estimate(
-    blocks: Sequence[object], reader_input: str, writer: WriterConfig, reader_format: str, rates: _Rates
-) -> Workload:
     seconds = _READ_AND_WRITE_SECONDS
     extracted_share = 1.0
     kept_share = 1.0  # the share of the input that reaches the next block, by which its cost is scaled
@@ -101,14 +76,14 @@ def _estimate(
         if block is first_segmenting:
             seconds += kept_share * _SEGMENTER_SECONDS
         if isinstance(block, ExtractConfig):
-            seconds += kept_share * extracted_share * rates.extractors[block.extractor]
+            seconds += kept_share * extracted_share * _EXTRACTOR_SECONDS[block.extractor]
             kept_share *= _TEXT_SHARE
             continue
         kind = str(getattr(block, "kind", ""))
-        seconds += kept_share * rates.blocks.get(kind, _OTHER_BLOCK_SECONDS)
+        seconds += kept_share * _BLOCKS.get(kind, _OTHER_BLOCK_SECONDS)
         if kind == "page_language":
             # Only the time changes, since the share of the block `language` counts the same pages.
-            extracted_share = rates.extracted_share
+            extracted_share = _EXTRACTED_SHARE
         rejected_share += kept_share * (1 - _KEPT_SHARES.get(kind, 1.0))
         kept_share *= _KEPT_SHARES.get(kind, 1.0)
     outputs = {writer.port: kept_share} | (

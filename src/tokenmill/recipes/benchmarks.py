@@ -41,7 +41,7 @@ from tokenmill.evaluation.tasks.suites import SUITES, Suite
 from tokenmill.evaluation.tasks.texts import PERPLEXITY
 from tokenmill.executors.references.finder import InputFinder
 from tokenmill.inference.resolving import resolve_model
-from tokenmill.inference.trained_prompt import PromptChoice, describe_unused, read_model_defaults
+from tokenmill.inference.trained_prompt import read_model_defaults
 from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.recipes import stored_answer_jobs
 from tokenmill.recipes.benchmarks_config import (
@@ -55,13 +55,11 @@ from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.preflight import ModelFacts, facts_of, request_tokens, tokens_needed
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.ledger import input_files
 from tokenmill.run_folder.listing.input_files import InputFile
-from tokenmill.run_folder.record.fields import EDITION
 from tokenmill.tokens.chat.defaults import TOOLS_WARNING
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -97,7 +95,7 @@ def add_benchmark_jobs(draft: RecipeDraft, options: BenchmarksConfig) -> RecipeD
     shares_judge = bool(options.judge) and any(
         JobKind(role=draft.role_of(job)).is_tuning for job in draft.jobs
     )
-    section = Benchmarking(options, draft.place, draft.edition or EDITION, shares_judge=shares_judge)
+    section = Benchmarking(options, draft.place, shares_judge=shares_judge)
     jobs, inputs = section.added_to(draft.jobs, draft.inputs, need_inputs=draft.need_inputs)
     # The lengths of the prompts are known only once a later pass has fetched the benchmarks.
     return replace(draft, jobs=jobs, inputs=inputs, late_checks=(*draft.late_checks, section.check_prompts))
@@ -109,7 +107,6 @@ class Benchmarking:
     Args:
         options: the section.
         place: the recipe's file, for errors.
-        edition: the recipe's edition.
         shares_judge: the judge also scores the validation rows of a fine-tuning job, so it is not an error
             if no task uses the judge.
 
@@ -117,13 +114,9 @@ class Benchmarking:
         ConfigError: a suite or a task is unknown, or nothing is left to evaluate.
     """
 
-    def __init__(
-        self, options: BenchmarksConfig, place: Place, edition: int = EDITION, *, shares_judge: bool = False
-    ) -> None:
+    def __init__(self, options: BenchmarksConfig, place: Place, *, shares_judge: bool = False) -> None:
         self._judge = options.judge
         self._shares_judge = shares_judge
-        self._detects_tool_calls = has_change(edition, Change.SCORED_TOOL_CALLS) and not options.judge
-        self._edition = edition
         self._options = options
         self._place = place
         if options.suite and options.suite not in SUITES:
@@ -155,7 +148,7 @@ class Benchmarking:
             answer_columns=tuple(self._answer_columns),
         )
         asks_perplexity = PERPLEXITY in self._own or "text" in self._columns
-        if has_change(self._edition, Change.OWN_ROWS_AS_TRAINED) and not asks_perplexity:
+        if not asks_perplexity:
             trained_columns = {
                 name: self._model_facts[name].trained_prompt.columns or _find_planned_columns(model, jobs)
                 for name, model in options.models.items()
@@ -336,7 +329,7 @@ class Benchmarking:
             self._files,
             build_config(),
             self._option,
-            finds_calls=self._detects_tool_calls,
+            finds_calls=not self._judge,
             shares_judge=self._shares_judge,
             has_model=has_model,
         )
@@ -390,7 +383,7 @@ class Benchmarking:
             writing["reward"] = locate_function(self._judge, self._where("judge"))
         if options.max_refused_share is not None:
             writing["max_refused_share"] = options.max_refused_share
-        if options.trained_prompt is not None:  # else the edition decides
+        if options.trained_prompt is not None:  # else ``recipes.job_defaults`` decides
             writing["trained_prompt"] = options.trained_prompt
         if options.system is not None:
             writing["system_prompt"] = options.system
@@ -564,7 +557,7 @@ class Benchmarking:
             "sharding": {"mode": "whole"},
         }
         # Comparing several models also needs the details of their single items.
-        if len(results) > 1 and has_change(self._edition, Change.ONE_EVALUATION):
+        if len(results) > 1:
             inputs |= {f"details-{job}": f"{job}.details" for jobs in details.values() for job in jobs}
             config["details"] = {name: [f"details-{job}" for job in jobs] for name, jobs in details.items()}
             config["curves"] = options.curves
@@ -595,7 +588,7 @@ class Benchmarking:
         """
         kinds = self._task_kinds
         are_items_counted = not kinds.has_benchmarks and not kinds.has_texts
-        if are_items_counted and has_change(self._edition, Change.ONE_EVALUATION):
+        if are_items_counted:
             useful_shards = kinds.num_choices / _SHARD_ITEMS + kinds.num_problems / _SHARD_PROBLEMS
         else:
             useful_shards = self._options.limit * num_tasks / _SHARD_ITEMS
@@ -715,7 +708,6 @@ class Benchmarking:
             ConfigError: there is such a model, and ``truncate`` is not set.
         """
         self._warn_of_missing_tools()
-        self._warn_of_unused_prompts()
         checked = set()  # models with the same tokenizer and context, such as checkpoints, are checked once
         for name, facts in self._model_facts.items():
             if self._options.truncate or facts.tokenizer is None or not facts.context_tokens:
@@ -740,20 +732,6 @@ class Benchmarking:
 
     def _has_chats(self) -> bool:
         return self._is_chat or (self._task_kinds.has_conversations and self._options.chat is None)
-
-    def _warn_of_unused_prompts(self) -> None:
-        """Warn if the chats of a run that an earlier release began lack a model's trained prompt."""
-        options = self._options
-        if has_change(self._edition, Change.OWN_ROWS_AS_TRAINED):
-            return
-        if options.trained_prompt is not None or not self._has_chats():
-            return
-        choice = PromptChoice(system_prompt=options.system, options=options.chat_template_kwargs)
-        chats = "the chats of this run, which was started by an earlier release and keeps its old scores"
-        fix = f"{self._option('trained_prompt')}, or use another --run-dir for your own rows"
-        trained = {name: facts.trained_prompt for name, facts in self._model_facts.items()}
-        for warning in describe_unused(trained, choice, chats, fix):
-            _log.warning("%s", warning)
 
     def _warn_of_missing_tools(self) -> None:
         names = [name for name, facts in self._model_facts.items() if facts.trained_prompt.expects_tools]

@@ -110,7 +110,7 @@ def _find_versioned_blocks(config: Mapping[str, Any]) -> list[Mapping[str, Any]]
 
 
 def _with_new_defaults(block: Any, edition: int | None) -> Any:
-    defaults = find_new_defaults(block, edition)
+    defaults = find_new_defaults(block)
     return {**defaults, **block} if defaults else block
 
 

@@ -34,7 +34,6 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.external_models import find_adapter_base, is_external
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.preflight import facts_of, tokens_needed
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.files.paths import parse_job_path
 from tokenmill.run_folder.graph import source_of
@@ -71,8 +70,6 @@ def complete_evaluation_job(draft: RecipeDraft, job: str) -> RecipeDraft:
         InputError: the user's rows cannot be read.
     """
     draft = _with_judging_function(draft, job)
-    if not has_change(draft.edition, Change.ONE_EVALUATION):
-        return draft
     models = _list_models(draft, draft.inputs_of(job)["checkpoint"])
     draft = _with_task_files(draft, job, models)
     if not models:

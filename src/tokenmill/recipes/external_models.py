@@ -20,7 +20,6 @@ from tokenmill.executors.references.model_names import open_hub_model, path_or_h
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs, with_config_from
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS, NAMED_INPUTS
 from tokenmill.run_folder.listing.locations import list_input
@@ -208,8 +207,6 @@ def _is_read_in_place(draft: RecipeDraft, model: str) -> bool:
     Their results are usable without the model. A training job needs its initial weights to resume and to
     merge an adapter, so it gets a copy.
     """
-    if not has_change(draft.edition, Change.MODELS_READ_IN_PLACE):
-        return False
     readers = [job for job in draft.jobs if model in map(draft.inputs_of(job).get, _CHECKPOINT_INPUTS)]
     return all(any(draft.is_built_in_for(job, role) for role in _IN_PLACE_ROLES) for job in readers)
 

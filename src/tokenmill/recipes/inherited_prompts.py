@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.kinds import JobKind
 
 _INPUT = "earlier_stage"
@@ -23,8 +22,6 @@ _INPUT = "earlier_stage"
 
 def inherit_trained_prompts(draft: RecipeDraft) -> RecipeDraft:
     """Give the input ``earlier_stage`` to each job that prepares the examples of a fine-tuning job."""
-    if not has_change(draft.edition, Change.OWN_ROWS_AS_TRAINED):
-        return draft
     for tuning in draft.jobs:
         examples_job = _find_examples_job(draft, tuning)
         if not examples_job or not _should_inherit(draft, examples_job):

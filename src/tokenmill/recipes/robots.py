@@ -34,8 +34,8 @@ def add_robots_jobs(draft: RecipeDraft) -> RecipeDraft:
 
 
 def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
-    """Give the records job and the lookup block the edition's crawlers and those that ``consent`` names."""
-    options = find_new_defaults({"kind": "robots_txt"}, draft.edition)
+    """Give the records job and the lookup block the default crawlers and those that ``consent`` names."""
+    options = find_new_defaults({"kind": "robots_txt"})
     consent_blocks = [block for job in draft.jobs.values() for block in _list_blocks(job, "consent")]
     named_crawlers = {
         name

@@ -14,7 +14,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.executors.references.run_results import open_result
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index, state_of
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in, role_of_entry
@@ -22,8 +21,6 @@ from tokenmill.run_folder.jobs.ports import RESUME_INPUT, is_built_in, role_of_e
 
 def inherit_seeds(draft: RecipeDraft) -> RecipeDraft:
     """Write the checkpoint's seed into each training job that continues its data and sets no seed."""
-    if not has_change(draft.edition, Change.INHERITED_SEED):
-        return draft
     for name, job in draft.jobs.items():
         options = _select_options(draft, name)
         if options is None or "seed" in options:

@@ -1,7 +1,7 @@
 """Record the draft of a recipe after each stage of loading, for ``tokenmill plan --show-recipe``.
 
-One command may load a recipe several times: once for each member of a sweep, or once for each edition that
-an older run folder might have. The recorder therefore collects every load inside a ``with`` block, as
+One command may load a recipe several times: once for each member of a sweep, or once more for the saved
+command of an existing run. The recorder therefore collects every load inside a ``with`` block, as
 ``warnings.catch_warnings`` collects warnings, and ``recipes.annotating`` picks the load of each job.
 """
 

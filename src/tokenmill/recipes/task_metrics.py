@@ -17,7 +17,6 @@ from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.given_inputs.prompt_column import read_trained_columns
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.jobs.ports import TASKS_OPTION
@@ -50,22 +49,16 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     if not draft.need_inputs:
         return recipe
     section = draft.benchmarks or {}
-    jobs = [_with_tasks(job, recipe, section) if _measures_tasks(job, draft) else job for job in recipe.jobs]
+    jobs = [_with_tasks(job, recipe, section) if _measures_tasks(job) else job for job in recipe.jobs]
     judge = section.get("judge")
     if judge and not any(_uses_judge(job, judge) for job in jobs):
         _log.warning("--judge has no effect, since it has no rows to judge; pass --eval-data or --tasks")
     return replace(recipe, jobs=tuple(jobs))
 
 
-def _measures_tasks(job: Job, draft: RecipeDraft) -> bool:
-    """Return whether a job is a built-in fine-tuning job that gets task metrics.
-
-    In an earlier edition, it gets them only if ``keep_best`` names a metric.
-    """
-    if not (job.kind.is_tuning and job.kind.is_built_in):
-        return False
-    is_selecting = isinstance(job.config.get("keep_best"), str)
-    return is_selecting or has_change(draft.edition, Change.METRIC_AT_VALIDATION)
+def _measures_tasks(job: Job) -> bool:
+    """Return whether a job is a built-in fine-tuning job that gets task metrics."""
+    return job.kind.is_tuning and job.kind.is_built_in
 
 
 def _uses_judge(job: Job, judge: str) -> bool:

@@ -44,7 +44,7 @@ _INDEX = Workload(seconds_per_gb=40, max_shard_bytes=100_000_000, memory_per_byt
 
 @dataclass(frozen=True, kw_only=True)
 class RobotsJobConfig:
-    """Settings of ``run_records``. A recipe derives them from its edition and its ``consent`` block."""
+    """Settings of ``run_records``. A recipe derives them from its ``consent`` block."""
 
     version: Literal[1, 2] = added(1)
     """Version of the robots.txt parser. New runs get version 2.

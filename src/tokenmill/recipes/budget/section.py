@@ -22,7 +22,6 @@ from tokenmill.recipes.budget.split import StageSizes, split_budget
 from tokenmill.recipes.budget.text import Reading, TextAmount, amount_of, keep_text_files, reading_of, rounded
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.recipes.given_inputs.hints import describe_inputs
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.budget import BudgetSplit, BudgetStage
 from tokenmill.run_folder.jobs.job import Recipe
@@ -98,10 +97,8 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
     if files:
         text = amount_of(
             [file for listed in files.values() for file in listed],
-            _page_seconds(draft.jobs[reading_job], place.at("jobs", reading_job), draft.edition),
+            _page_seconds(draft.jobs[reading_job], place.at("jobs", reading_job)),
             known_tokens=budget.text_tokens,
-            # The estimate sizes the jobs, so an existing run keeps the estimate of its edition.
-            as_common_crawl=not has_change(draft.edition, Change.YIELD_OF_OTHER_CRAWLS),
             crawl_yield=draft.crawl_yield,
             reads_dumps=reads_dumps,
             converts=input_kind is not None,
@@ -256,8 +253,6 @@ def _listed(draft: RecipeDraft, kind: InputKind | None) -> tuple[dict[str, list[
 
 def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
     """Return a job's ``reader.input_kind``, or None if every file counts as text."""
-    if not has_change(draft.edition, Change.YIELD_BY_FILE_KIND):
-        return None
     reader = (draft.jobs[job].get("config") or {}).get("reader", {})
     if not isinstance(reader, Mapping) or reader.get("format", "auto") != "auto":
         return None
@@ -265,17 +260,10 @@ def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
     return kind
 
 
-def _page_seconds(job: JobValues, place: Place, edition: int | None) -> float:
+def _page_seconds(job: JobValues, place: Place) -> float:
     """Return the CPU seconds that a job takes for a GB of compressed pages."""
     function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
     config = yaml_values.build(cls, job.get("config") or {}, place.at("config"))
-    if not has_change(edition, Change.FASTER_EXTRACTION):
-        # deferred: the blocks take long to import, and only runs of earlier editions need them here
-        from tokenmill.data.block_costs import estimate_former_seconds
-        from tokenmill.data.pipeline import PipelineConfig
-
-        if isinstance(config, PipelineConfig):
-            return estimate_former_seconds(config.blocks, config.reader.format)
     workload = workload_of(function, config)
     return workload.seconds_per_gb if workload else 0.0
 

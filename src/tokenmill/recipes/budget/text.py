@@ -86,7 +86,6 @@ def amount_of(
     page_seconds_per_gb: float,
     *,
     known_tokens: float = 0,
-    as_common_crawl: bool = False,
     crawl_yield: float = 1.0,
     reads_dumps: bool = True,
     converts: bool = False,
@@ -97,7 +96,6 @@ def amount_of(
         files: the input files.
         page_seconds_per_gb: the CPU time of extracting a GB of compressed web pages.
         known_tokens: if not 0, this replaces the estimate of the tokens.
-        as_common_crawl: assume that all web pages give as little text as those of Common Crawl.
         crawl_yield: the factor for other languages on Common Crawl's yield of English text.
         reads_dumps: whether XML files are MediaWiki dumps. If not, they count as plain text.
         converts: whether Office files and e-mail are converted. If not, they count as plain text.
@@ -118,7 +116,7 @@ def amount_of(
             tokens += text_yield.tokens_per_byte * file.num_bytes
         elif pages_match and not _WET.search(name):
             plain_bytes = file.num_bytes * (_PAGE_COMPRESSION if is_compressed else 1)
-            is_whole_web = as_common_crawl or _COMMON_CRAWL.search(file.url)
+            is_whole_web = _COMMON_CRAWL.search(file.url)
             tokens += (
                 _CRAWL_PAGES_YIELD * crawl_yield if is_whole_web else _OWN_PAGES_YIELD[pages_match[1]]
             ) * plain_bytes

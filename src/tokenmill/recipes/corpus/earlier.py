@@ -34,7 +34,6 @@ from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.recipes.run_documents import list_cleaning_steps, resolve_run_folder
 from tokenmill.run_folder.changes import is_unchanged
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
@@ -144,8 +143,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     draft = replace(draft, late_checks=(*draft.late_checks, *checks))
     if crawl_input in draft.inputs:
         draft = _without_read_files(draft, crawl_input, runs)
-        if has_change(draft.edition, Change.NAMES_AFTER_EARLIER_RUNS):
-            draft = _with_new_names(draft, crawl_input, runs)
+        draft = _with_new_names(draft, crawl_input, runs)
     return draft
 
 
@@ -479,7 +477,7 @@ def _without_read_files(draft: RecipeDraft, source: str, runs: Sequence[_Earlier
     _log.warning("inputs.%s: %s files are skipped, since the earlier runs have read them", source, counts)
     new_urls = set(new_files)
     option_by_url: dict[str, str] = {}
-    if has_change(draft.edition, Change.NAMES_AFTER_EARLIER_RUNS) and not has_repositories:
+    if not has_repositories:
         option_by_url = _keep_folders_in_names(
             paths_of(draft.inputs[source]), [file.url for file in files], new_files
         )

@@ -41,7 +41,6 @@ from tokenmill.operations.language_warnings import (
 )
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.references import resolve_input_references
-from tokenmill.run_folder.compatibility import Change, has_change
 
 _QUALITY_KINDS = tuple(cls().kind for cls in QUALITY_FILTERS)
 _log = logging.getLogger("tokenmill.driver")
@@ -222,9 +221,7 @@ def _configure_identifier(draft: RecipeDraft, block: _Block, labels: Mapping[str
     if not thresholds:
         return values
     written_thresholds = values.setdefault("thresholds", thresholds)
-    if isinstance(written_thresholds, Mapping) and has_change(
-        draft.edition, Change.MEASURED_LANGUAGE_THRESHOLDS
-    ):
+    if isinstance(written_thresholds, Mapping):
         # A value for one language leaves the others alone.
         values["thresholds"] = {**thresholds, **written_thresholds}
     return values
@@ -253,7 +250,7 @@ def _choose_thresholds(
     """
     if _has_own_threshold(block):
         return {}
-    if has_change(draft.edition, Change.MEASURED_LANGUAGE_THRESHOLDS) and _uses_lid176(draft, block):
+    if _uses_lid176(draft, block):
         return _scale_measured_thresholds(labels, _find_default_threshold(block))
     if block.kind != "language":
         return {}

@@ -41,23 +41,6 @@ from tokenmill.run_folder.jobs.ports import role_of_entry
 _LEARNING_RATES = ("learning_rate", "peak_learning_rate")
 _SYNONYMS = {"learning_rate": _LEARNING_RATES, "lr": ("lr", *_LEARNING_RATES)}
 _MAX_SHOWN = 6
-_TUNING_ROLES = ("sft", "dpo", "reward_model", "reinforcement")
-_LATER_ROLES = {
-    "columns": ("leaderboard",),
-    "decay_fraction": _TUNING_ROLES,
-    "decay_shape": _TUNING_ROLES,
-    "keep_checkpoints": _TUNING_ROLES,
-    "keep_checkpoints_every_steps": _TUNING_ROLES,
-    "min_ratio": _TUNING_ROLES,
-    "model_changes": ("export",),
-    "system_prompt": ("examples",),
-}
-"""The roles of the jobs that gained an option after its short key was unique in a released recipe.
-
-If the short key is ambiguous, these jobs are ignored, so that a released command keeps its meaning.
-"""
-_LATEST_KEYS = (("writing", "system_prompt"),)
-"""The endings of keys that were added even later. They are ignored if any other key matches."""
 
 
 def expand_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> list[Override]:
@@ -207,15 +190,11 @@ def _choose_full_key(
     for length in reversed(range(1, len(path))):
         parents = [key.path for key in keys if key.is_open and _matches_short_key(path[:length], key.path)]
         matches = matches or [parent + path[length:] for parent in parents]
-    matches = [full for full in matches if full[-2:] not in _LATEST_KEYS] or matches
     refuse_missing_language_option(outline.values.mapping.get("name"), path, matches, override)
     if len(matches) == 1:
         return matches[0]
-    ignored_jobs = {
-        ("jobs", job) for role in _LATER_ROLES.get(path[-1], ()) for job in outline.select_jobs(role)
-    }
-    # Optional jobs are ignored too, so that they do not make a short key ambiguous.
-    ignored_jobs |= {("jobs", job) for job in outline.optional_jobs}
+    # Optional jobs are ignored, so that they do not make a short key ambiguous.
+    ignored_jobs = {("jobs", job) for job in outline.optional_jobs}
     remaining_matches = [full for full in matches if full[:2] not in ignored_jobs]
     if len(remaining_matches) == 1:
         return remaining_matches[0]

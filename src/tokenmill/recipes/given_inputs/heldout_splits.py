@@ -1,8 +1,7 @@
 """Keep the test and validation splits of a dataset folder out of the training data.
 
 ``recipes.stages`` runs this pass. A folder or glob with such splits gets the option ``#heldout=skip``,
-which is part of the identity of the jobs that read it. So all jobs list the same files, and a run of an
-earlier edition or release keeps the files that it started with.
+which is part of the identity of the jobs that read it. So all jobs list the same files.
 """
 
 import contextlib
@@ -16,7 +15,6 @@ from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.run_documents import find_document_keys
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import find_run, is_job
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.listing import crawl, samples
@@ -38,8 +36,6 @@ _log = logging.getLogger("tokenmill.driver")
 
 def leave_out_heldout_splits(draft: RecipeDraft) -> RecipeDraft:
     """Leave the test and validation splits out of the folders from which a recipe makes training data."""
-    if not has_change(draft.edition, Change.DATASET_SPLITS):
-        return draft
     corpus_inputs = set(_list_corpus_inputs(draft))
     job_by_rows_input = {str(draft.inputs_of(job).get("rows")): job for job in _list_example_jobs(draft)}
     for name, value in draft.inputs.items():

@@ -33,7 +33,6 @@ from tokenmill.executors.references.run_results import (
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.events import warn_once
 from tokenmill.run_folder.files.paths import has_manifest
@@ -157,7 +156,7 @@ def _find_checkpoints(
     if not takes_all or named is None or not has_manifest(named[0].url):
         return []
     folder, port = named
-    return _list_if_output_is_incomplete(folder, port, where, draft.edition)
+    return _list_if_output_is_incomplete(folder, port, where)
 
 
 def _check_unfinished(run: str, step: int, where: str, draft: RecipeDraft) -> None:
@@ -179,7 +178,7 @@ def _check_unfinished(run: str, step: int, where: str, draft: RecipeDraft) -> No
     warn_once(f"training in {run} is not finished; its newest checkpoint is that of step {step:,}")
 
 
-def _list_if_output_is_incomplete(folder: JobFolder, port: str, where: str, edition: int | None) -> list[str]:
+def _list_if_output_is_incomplete(folder: JobFolder, port: str, where: str) -> list[str]:
     """Return the folders of all checkpoints that a finished job has kept, if its output lacks some.
 
     The list is empty if the output can be used as it is.
@@ -190,12 +189,10 @@ def _list_if_output_is_incomplete(folder: JobFolder, port: str, where: str, edit
     }
     # The output `checkpoints` has only the periodic models. With `keep_best`, the result may be none of them.
     non_periodic = [saved for saved in kept[:-1] if not saved.is_periodic]
-    if not has_change(edition, Change.ONE_EVALUATION):
-        kept = [saved for saved in kept if saved not in non_periodic]
-    elif non_periodic and port == "checkpoints":
+    if non_periodic and port == "checkpoints":
         return [_locate_model(saved, where) for saved in kept]
-    # In a run of an earlier release, the output lacks the checkpoints from before a change of the training
-    # options. Those are in other job folders.
+    # The output may lack the checkpoints from before a change of the training options. Those are in other
+    # job folders.
     is_complete = all(saved.url in output_folders for saved in kept if saved.folder.url != folder.url)
     return [] if is_complete else [_locate_model(saved, where) for saved in kept]
 

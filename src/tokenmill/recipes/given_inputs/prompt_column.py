@@ -17,7 +17,6 @@ from tokenmill.errors import TokenmillError
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.recipes.overrides import find_job_overrides
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import find_original
@@ -125,9 +124,7 @@ def _read_job_columns(draft: RecipeDraft, job: str, options: Mapping[str, Any]) 
     The result is empty if the model's prompts were in the column ``text``.
     """
     models = paths_of(draft.inputs.get(str(draft.inputs_of(job).get("checkpoint"))))
-    uses_trained_prompt = options.get("trained_prompt") and has_change(
-        draft.edition, Change.OWN_ROWS_AS_TRAINED
-    )
+    uses_trained_prompt = options.get("trained_prompt")
     columns = read_trained_columns(models[0]) if uses_trained_prompt and len(models) == 1 else {}
     return {} if columns.get("prompt") == "text" else columns
 
