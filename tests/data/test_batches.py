@@ -17,10 +17,9 @@ from tokenmill.data import batches
 from tokenmill.data.column_bypass import ColumnBypass
 from tokenmill.data.column_lines import dump_columns
 from tokenmill.data.dedup import signing
-from tokenmill.data.dedup.blake2 import hash_texts
 from tokenmill.data.dedup.drop import DropDuplicates
 from tokenmill.data.dedup.minhash import MinHasher
-from tokenmill.data.dedup.order import _hash_names, hash_name
+from tokenmill.data.dedup.order import _hash_names, hash_contents, hash_name
 from tokenmill.data.dedup.signing import _order_stably
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.document_columns import DocumentColumns
@@ -170,14 +169,13 @@ def test_names_of_a_batch_get_the_hashes_of_single_names(odd_id):
     assert _hash_names(documents)[:, 0].tolist() == list(map(hash_name, documents))
 
 
-@pytest.mark.parametrize("num_words", [1, 2])
-def test_hashes_of_packed_texts_equal_those_of_hashlib(num_words):
+def test_hashes_of_packed_texts_equal_those_of_hashlib():
     rng = random.Random(0)
     sizes = [*range(300), 1023, 1024, 1025, 16_384, 16_385, 50_000, 0]
     rng.shuffle(sizes)
     for texts in ([rng.randbytes(size) for size in sizes], [b"abc"], [b""], []):
-        expected = [hashlib.blake2b(text, digest_size=8 * num_words).digest() for text in texts]
-        assert hash_texts(pack_texts(texts), num_words).tobytes() == b"".join(expected)
+        expected = [hashlib.blake2b(text, digest_size=16).digest() for text in texts]
+        assert hash_contents(pack_texts(texts)).tobytes() == b"".join(expected)
 
 
 def test_plain_forms_of_a_batch_equal_those_of_regular_expressions():

@@ -115,11 +115,6 @@ def list_field(documents: Sequence[Document], name: Literal["id", "text", "url"]
     return list(map(operator.attrgetter(name), documents))
 
 
-def has_packed_texts(documents: Sequence[Document]) -> bool:
-    """Return whether a reader has left the documents' texts in UTF-8, as it does in jobs that use kernels."""
-    return type(documents) is DocumentColumns and type(documents.texts) is PackedTexts
-
-
 def list_file_indices(documents: Sequence[Document]) -> list[int]:
     """Return the ``file_index`` of all documents, without building those that are kept as columns."""
     if type(documents) is DocumentColumns:

@@ -17,8 +17,7 @@ from numpy.typing import NDArray
 from tokenmill.data.batches import Batch
 from tokenmill.data.copy_ids import has_copies, original_id
 from tokenmill.data.document import Document
-from tokenmill.data.document_columns import has_packed_texts, list_field
-from tokenmill.data.packed_texts import pack_texts
+from tokenmill.data.document_columns import list_field
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.engine import Encoded
 
@@ -50,7 +49,7 @@ def choose_heldout(
             ids = list(map(original_id, ids))  # a copy is held out if its original is
             if num_shards > 1:
                 minimum = 0
-        heldout = _mark_chosen("heldout", ids, share, uses_kernel=has_packed_texts(batch))
+        heldout = _mark_chosen("heldout", ids, share)
         if added_ids:
             heldout |= [document_id in added_ids for document_id in ids]
         num_documents += len(batch)
@@ -159,20 +158,11 @@ def is_chosen(purpose: str, document_id: str, share: float) -> bool:
     return _hash_of(purpose, document_id) < share * 2**64
 
 
-def _mark_chosen(
-    purpose: str, ids: Sequence[str], share: float, *, uses_kernel: bool = False
-) -> NDArray[np.bool_]:
-    """Return ``is_chosen`` for each id of a batch. ``uses_kernel`` is faster if Numba is loaded anyway."""
+def _mark_chosen(purpose: str, ids: Sequence[str], share: float) -> NDArray[np.bool_]:
+    """Return ``is_chosen`` for each id of a batch."""
     if not 0 < share < 1:
         return np.full(len(ids), share > 0)
-    hashes = None
-    if uses_kernel:
-        # deferred: the module needs Numba, which a small job does not
-        from tokenmill.data.short_sha256 import hash_short_texts
-
-        hashes = hash_short_texts(f"{purpose}:".encode(), pack_texts(ids))
-    if hashes is None:
-        hashes = np.frombuffer(_digest(purpose, ids), ">u8")[::4]  # the first 8 bytes of each 32
+    hashes = np.frombuffer(_digest(purpose, ids), ">u8")[::4]  # the first 8 bytes of each 32
     return hashes < np.uint64(math.ceil(share * 2**64))
 
 

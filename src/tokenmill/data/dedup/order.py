@@ -19,7 +19,6 @@ from typing import Any
 import numpy as np
 
 from tokenmill.config.values import added
-from tokenmill.data.dedup.blake2 import hash_texts
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.document import Document, first_key
 from tokenmill.data.document_columns import DocumentColumns, list_field
@@ -105,25 +104,27 @@ def content_hash(data: Bytes) -> tuple[int, int]:
 
 def hash_contents(texts: PackedTexts) -> Rows:
     """Return the ``content_hash`` of each text, as an array of shape [texts, 2]."""
-    return hash_texts(texts, 2)
+    data = texts.data.data
+    spans = zip(texts.starts.tolist(), texts.ends.tolist(), strict=True)
+    return _hash_all([data[start:end] for start, end in spans], num_words=2)
 
 
 def _hash_names(documents: Sequence[Document]) -> Rows:
     """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
-    if len(documents) == 1:  # a job that adds its documents one by one gains nothing from the kernel
-        return np.array([[hash_name(documents[0])]], np.uint64)
-    ids = list_field(documents, "id")
-    urls = list_field(documents, "url")
-    # End each id and URL with NUL. Unless one of them contains NUL itself, every second NUL ends a name.
-    parts = [""] * (2 * len(ids) + 1)
-    parts[:-1:2] = ids
-    parts[1::2] = urls
-    data = np.frombuffer("\0".join(map(str, parts)).encode("utf-8", "surrogatepass"), np.uint8)
-    nuls = np.flatnonzero(data == 0)
-    if len(nuls) != 2 * len(ids):
-        return np.array([hash_name(document) for document in documents], np.uint64).reshape(-1, 1)
-    ends = nuls[1::2]
-    return hash_texts(PackedTexts(data, ends, np.append(0, ends + 1)[:-1]), 1)
+    fields = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
+    names = [f"{document_id}\0{url}".encode("utf-8", "surrogatepass") for document_id, url in fields]
+    return _hash_all(names, num_words=1)
+
+
+def _hash_all(messages: Sequence[bytes | memoryview], num_words: int) -> Rows:
+    """Return the BLAKE2b digests as little-endian words, in an array of shape [messages, num_words]."""
+    new_state = blake2b(digest_size=8 * num_words).copy  # a copy is faster than parsing the arguments again
+    digests = []
+    for message in messages:
+        state = new_state()
+        state.update(message)
+        digests.append(state.digest())
+    return np.frombuffer(bytearray().join(digests), "<u8").reshape(-1, num_words)
 
 
 def hash_name(document: Document) -> int:
