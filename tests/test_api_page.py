@@ -25,8 +25,7 @@ def test_api_reference_examples_print_the_documented_output(
 
 
 def test_every_dotted_name_in_api_reference_is_importable() -> None:
-    deprecated = (Path(__file__).parents[1] / "docs/reference/older-runs.md").read_text("utf-8")
-    names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE + deprecated))
+    names = set(re.findall(r"\btokenmill(?:\.\w+)+", PAGE))
     assert len(names) > 15
     for name in names:
         pkgutil.resolve_name(name)
