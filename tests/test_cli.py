@@ -483,7 +483,6 @@ def test_top_level_help_lists_every_command_without_importing_heavy_packages():
     assert done.stdout.splitlines()[-1] == "[]"
     commands = re.findall(r"^  ([a-z][a-z-]*)(?:  |$)", done.stdout, re.MULTILINE)
     assert commands == list(cli.COMMANDS)
-    assert cli.VERBS["gc"] == ("gc", cli.COMMANDS["gc"])
     for name in commands:
         assert invoke(name, "--help").exit_code == 0
     assert "Did you mean 'status'?" in invoke("statsu").stderr

@@ -45,7 +45,7 @@ def test_default_dpo_export_equals_the_master_weights(small, tmp_path):
     [
         {"sharding": "parameters"},
         {},
-        {"shard_optimizer": False},
+        {"sharding": "none"},
         {"sharding": "gradients"},
         {"tp": 2},
         {"pp": 2},

@@ -83,14 +83,6 @@ def test_fields_command_rejects_an_unknown_block_or_entry_name() -> None:
     assert invoke("regexx").exit_code == 1
 
 
-def test_a_deprecated_entry_and_field_name_their_successors() -> None:
-    entry = "tokenmill.alignment.preferences.dpo.run"
-    assert f"\n  Deprecated: use {entry}.\n" in invoke("tokenmill.alignment.dpo.run").stdout
-    assert "Deprecated: use tokenmill" not in invoke(entry).stdout
-    meanings = {one["name"]: one["meaning"] for one in json.loads(invoke(entry, "--json").stdout)}
-    assert "Deprecated: use ``sharding: none``" in meanings["parallel.shard_optimizer"]
-
-
 def keys_of(*words: str) -> dict[str, dict[str, str]]:
     result = invoke(*words, "--json")
     assert result.exit_code == 0, result.output
@@ -153,12 +145,12 @@ def test_fields_command_suggests_the_correct_name_for_a_misspelt_recipe_job_or_k
 def test_fields_command_shows_the_block_version_that_a_new_run_would_use(block: dict[str, str]) -> None:
     override = f"jobs.clean.config.blocks=[{json.dumps(block)}]"
     jobs = {job.name: job for job in recipes.load_recipe("own-model", [override], need_inputs=False).jobs}
-    version = str(jobs["clean"].config["blocks"][0].get("version", 1))
+    version = str(jobs["clean"].config["blocks"][0]["version"])
     builder = SchemaBuilder(has_references=False)
     [cls] = [each for each in typing.get_args(BlockConfig) if each.kind == block["kind"]]
     keys = list_keys({**builder.build(cls), "definitions": builder.definitions}, block)
     assert [key.default for key in keys if key.name == "version"] == [version]
-    assert keys_of(block["kind"])["version"]["default"] == "2"
+    assert keys_of(block["kind"])["version"]["default"] == version
 
 
 OWN_CODE = """

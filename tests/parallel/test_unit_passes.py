@@ -63,9 +63,8 @@ def test_bfloat16_training_is_bitwise_unchanged_by_overlap_or_parameter_sharding
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"sharding": "parameters", "shard_optimizer": False}, "contradict"),
         ({"sharding": "optimizer", "shard_group_size": 2}, "invalid size"),
-        ({"shard_optimizer": False, "shard_group_size": 2}, "invalid size"),
+        ({"sharding": "none", "shard_group_size": 2}, "invalid size"),
         ({"sharding": "parameters", "shard_group_size": -2}, "invalid size"),
         ({"sharding": "parameters", "shard_group_size": 8, "tp": 2}, "a divisor of dp × cp = 4"),
     ],

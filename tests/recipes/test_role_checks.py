@@ -19,7 +19,7 @@ from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.origins import model_at
 from tokenmill.recipes.role_checks import check_job
 from tokenmill.run_folder.jobs.ports import ROLES, role
-from tokenmill.tokens.origins import has_entry, shards_at, tokenizer_at
+from tokenmill.tokens.origins import shards_at, tokenizer_at
 from tokenmill.tokens.tokenizer import train
 from tokenmill.training.planning.sizing import planned
 from tokenmill.training.trainer_config import TrainerConfig
@@ -164,7 +164,7 @@ def test_entry_keeps_its_role_under_its_old_import_path():
     entry = "tokenmill.training.checkpointing.pretrained.run_import"
     origin = InputOrigin(entry=moved.first_name(entry))
     assert origin.entry != entry
-    assert (origin.role.name, origin.role.model_from, has_entry(origin, entry)) == ("import", "model", True)
+    assert (origin.role.name, origin.role.model_from) == ("import", "model")
     assert InputOrigin(entry="uninstalled.trainer.run").role.name == ""
 
 

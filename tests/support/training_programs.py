@@ -48,7 +48,7 @@ CONFIG = TrainerConfig(
     seq_len=16,
     batch_size=8,
     microbatch_size=2,
-    parallel=ParallelConfig(shard_optimizer=False),
+    parallel=ParallelConfig(sharding="none"),
     num_steps=6,
     mask_document_starts=True,
     schedule=ScheduleConfig(peak_learning_rate=1e-2, warmup_steps=2),

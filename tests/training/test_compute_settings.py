@@ -42,7 +42,7 @@ def test_compiled_model_gives_same_losses_as_eager_model(recompute: str, tp: int
     """Whole chunks, and blocks alone where tensors are sent or computed twice between them."""
     losses = []
     for compiled in (False, True):
-        values = {"recompute": recompute, "compile": compiled, "shard_optimizer": False, "tp": tp}
+        values = {"recompute": recompute, "compile": compiled, "sharding": "none", "tp": tp}
         parallel = ParallelConfig(**values)  # type: ignore[arg-type]  # of several types
         mesh = Mesh.of_world(2, pp=1, cp=1, tp=tp, ep=1)
         losses.append(succeeded(pool(2).run(losses_of, parallel, mesh=mesh, seconds=COMPILE_SECONDS))[0])

@@ -23,7 +23,7 @@ KINDS: list[Recompute] = ["selective", "full"]
 @functools.cache
 def one_rank(model: str, kind: Recompute) -> Trace:
     world = World(rank=0, mesh=Mesh(), device=torch.device("cpu"), store=None, timeout_seconds=1)
-    parallel = ParallelConfig(shard_optimizer=False, recompute=kind)
+    parallel = ParallelConfig(sharding="none", recompute=kind)
     return parity_runs.train(world, MODELS[model], parallel, 1)
 
 

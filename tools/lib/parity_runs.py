@@ -115,7 +115,7 @@ def _case(*, is_exact: bool = False, options: Mapping[str, Any] | None = None, *
     return Case(mesh=Mesh(**axes), options=options or {}, is_exact=is_exact)
 
 
-_PLAIN = {"shard_optimizer": False}
+_PLAIN = {"sharding": "none"}
 _ZERO2: dict[str, Any] = {"sharding": "gradients"}
 _FSDP: dict[str, Any] = {"sharding": "parameters"}
 _PAIRS = {"shard_group_size": 2}
@@ -336,7 +336,7 @@ def alone(
     return train(
         world,
         model,
-        ParallelConfig(shard_optimizer=False),
+        ParallelConfig(sharding="none"),
         num_steps,
         dtype,
         replace(variant, as_on_gpus=False),

@@ -130,7 +130,7 @@ class BenchmarkOptions:
             "that cannot confine them.",
             "NAME",
         ),
-    ] = "best"
+    ] = "confined"
     lengths: Annotated[
         list[str] | None, _option("--lengths", "Run RULER at these context lengths.", "N,N")
     ] = None

@@ -314,17 +314,6 @@ class ModelLoadOptions:
             torch.set_num_threads(1)
         return loaded
 
-    def make_batcher(self, model: "LoadedModel") -> "Batcher":
-        """Make a batcher for a model and its draft.
-
-        Deprecated: use ``tokenmill.inference.generation.batching.Batcher``.
-        """
-        from tokenmill.inference.generation.batching import Batcher
-
-        draft = self.load_draft(model)
-        with compile_notice():
-            return Batcher(model.engine, draft=draft, clock=self._draft_clock)
-
 
 @dataclass(frozen=True, kw_only=True)
 class TextOptions:

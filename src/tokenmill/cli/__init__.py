@@ -99,11 +99,6 @@ _EXAMPLES = {
     "Inspect runs and data": "explain runs/own-model train",
     "Set up and maintain": "site mine --probe",
 }
-VERBS = {name: (name.replace("-", "_"), summary) for name, summary in COMMANDS.items()}
-"""The module name and the one-line summary of each command.
-
-Deprecated: use ``tokenmill.cli.COMMANDS``.
-"""
 
 
 class _LazyCommands(dict[str, Any]):

@@ -17,7 +17,7 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from tokenmill import moved, recipes
+from tokenmill import recipes
 from tokenmill.cli.command import Output, command
 from tokenmill.cli.editing.docstrings import read_declarations, summarize
 from tokenmill.cli.editing.keys import DescribedKey, format_default
@@ -137,11 +137,9 @@ def _show_class(name: str, kinds: list[str], output: Output) -> None:
             or "search the keys of a recipe: " + shlex.join(["tokenmill", "fields", "RECIPE", name]),
         )
     options = list(_describe_optimizer_arguments(cls) if is_optimizer(cls) else _fields(cls))
-    successor = moved.current_name(name)
-    deprecation = f"\n  Deprecated: use {successor}." if successor != name else ""
     output.show(
         options,
-        lambda: _print(f"{name}: {_summary(block or cls)}{deprecation}{ports}", options),
+        lambda: _print(f"{name}: {_summary(block or cls)}{ports}", options),
         "\n".join(option["name"] for option in options),
     )
 

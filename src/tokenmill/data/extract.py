@@ -12,7 +12,6 @@ from typing import Any, Literal
 from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.extraction.budget import Budget
-from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast.text import find_size_breach, main_text
 from tokenmill.data.extraction.reuse import reusing
 from tokenmill.data.extraction.worker import Extraction, Worker
@@ -44,12 +43,8 @@ class ExtractConfig:
     F1 at over ten times its speed. ``resiliparse`` keeps more text. ``article`` finds the one element that
     holds the article. ``best`` keeps the text on which trafilatura, resiliparse and article agree.
     """
-    version: Literal[1, 2] = added(1)
-    """Version of the weights and rules of the ``fast`` extractor.
-
-    Version 2 handles every type of page, and version 1 handles articles. Version 1 is used by jobs that an
-    earlier release started, and is the default of this class outside a recipe.
-    """
+    version: Literal[2] = 2
+    """Version of the weights and rules of the ``fast`` extractor."""
     favour_precision: bool = True
     """Prefer losing text to keeping boilerplate (trafilatura)."""
     tables: bool = True
@@ -177,10 +172,10 @@ class Extract(Filter, takes_batches=True):
         config = self._config
         page = document.content
         # Reuse the page that the ``page_language`` block has parsed, unless the content has changed since.
-        if scanned and scanned[0] is page and config.version == NEWEST_VERSION:
+        if scanned and scanned[0] is page:
             page = scanned[1]
         try:
-            return Extraction(text=main_text(page, tables=config.tables, version=config.version))
+            return Extraction(text=main_text(page, tables=config.tables))
         except (ArithmeticError, LookupError, RecursionError, ValueError) as error:
             # As with the other extractors, the page is counted under its error, and the job continues.
             kind = type(error).__name__

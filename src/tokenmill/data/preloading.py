@@ -55,7 +55,7 @@ def load_tables(config: Mapping[str, Any]) -> None:
     """Load the extraction and language models, which may be the largest objects in a worker."""
     for block in config.get("blocks", ()):
         if block["kind"] == "extract" and block.get("extractor") == "fast":
-            load_models(block.get("version", 1))
+            load_models()
         if block["kind"] in ("language", "page_language"):
             path = block.get("model_path") or str(language_id.cache_path())
             # Local files only: the client of a remote store starts threads, and the pool is going to fork.

@@ -23,7 +23,6 @@ from tokenmill.inference.quantization.quantised import (
     QuantisedEmbedding,
     QuantisedLinear,
     head_kind,
-    quantise_layers,
 )
 from tokenmill.kernels.cpu.panels import PanelWeight
 from tokenmill.kernels.sizes import BLOCK
@@ -210,20 +209,6 @@ def _fill_rest(
     """Load the remaining plain tensors of a model onto the CPU, and freeze the model."""
     _fill(model, whole_tensors(tensors), torch.device("cpu"), dtype, "")
     return model.eval().requires_grad_(False)
-
-
-def quantised_model(
-    config: TransformerConfig, tensors: Iterable[tuple[str, Tensor]], kind: str
-) -> Transformer:
-    """Build a model as after ``quantise_layers``, from tensors that keep their device and dtype.
-
-    Deprecated: use ``tokenmill.inference.stored_weights.load_part``.
-    """
-    with torch.device("meta"):
-        model = Transformer(config)
-    _fill(model, whole_tensors(tensors), None, None, kind)
-    quantise_layers(model, kind)  # quantizes a tied output layer
-    return model
 
 
 def _fill(

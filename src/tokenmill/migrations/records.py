@@ -9,11 +9,15 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from tokenmill.migrations.entries import rename_entry
+from tokenmill.migrations.options import upgrade_job_options
 
 Conversion = Callable[[dict[str, Any]], dict[str, Any]]
 """A function that returns today's form of a stored dictionary, and does not modify its argument."""
 
-_DEFINITION_CONVERSIONS: tuple[Conversion, ...] = (rename_entry,)
+_DEFINITION_CONVERSIONS: tuple[Conversion, ...] = (
+    rename_entry,
+    upgrade_job_options,
+)
 """The conversions of a job's definition, in order. Only the keys ``entry`` and ``config`` are certain."""
 
 

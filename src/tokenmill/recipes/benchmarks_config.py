@@ -101,7 +101,7 @@ class BenchmarksConfig:
     """Sampling temperature; None: the suite's, or 0.6 for several samples."""
     allow_code: bool = False
     """Run generated programs, in the sandbox."""
-    isolation: IsolationChoice = added("best")  # noqa: RUF009 - a string
+    isolation: IsolationChoice = added("confined")  # noqa: RUF009 - a string
     """The sandbox's isolation. The default fails on nodes where files or the network stay accessible."""
     lengths: tuple[int, ...] = ()
     """Context lengths of RULER in tokens; empty: the suite's."""

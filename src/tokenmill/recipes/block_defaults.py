@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
-
 
 @dataclass(frozen=True, kw_only=True)
 class BlockDefault:
@@ -22,17 +20,7 @@ class BlockDefault:
     """Values that the block must have for the option to take effect."""
 
 
-NEW_BLOCK_DEFAULTS = (
-    BlockDefault(kind="pii", key="version", value=2),
-    BlockDefault(
-        kind="extract",
-        key="version",
-        value=2,
-        only_with={"extractor": "fast"},
-    ),
-    BlockDefault(kind="consent", key="crawlers", value=list(AI_CRAWLERS)),
-    BlockDefault(kind="robots_txt", key="version", value=2),
-)
+NEW_BLOCK_DEFAULTS: tuple[BlockDefault, ...] = ()
 
 
 def find_new_defaults(block: object) -> dict[str, Any]:

@@ -8,11 +8,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.data.terms_of_use.robots_txt import CRAWLERS_BY_VERSION
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.executors.references.robots_records import find_robots_records
-from tokenmill.recipes.block_defaults import find_new_defaults
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.overrides import ROBOTS_JOBS, apply_pending_overrides
 from tokenmill.run_folder.jobs.job import Job
@@ -34,8 +33,7 @@ def add_robots_jobs(draft: RecipeDraft) -> RecipeDraft:
 
 
 def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
-    """Give the records job and the lookup block the default crawlers and those that ``consent`` names."""
-    options = find_new_defaults({"kind": "robots_txt"})
+    """Give the records job and the lookup block the further crawlers that ``consent`` names."""
     consent_blocks = [block for job in draft.jobs.values() for block in _list_blocks(job, "consent")]
     named_crawlers = {
         name
@@ -43,8 +41,7 @@ def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
         for key in ("crawlers", "more_crawlers")
         for name in _list_crawler_names(block, key)
     }
-    if extra_crawlers := sorted(named_crawlers.difference(CRAWLERS_BY_VERSION[options.get("version", 1)])):
-        options["more_crawlers"] = extra_crawlers
+    extra_crawlers = sorted(named_crawlers.difference(AI_CRAWLERS))
     has_lookup = any(_list_blocks(job, "robots_txt") for job in draft.jobs.values())
     if (
         draft.need_inputs
@@ -56,8 +53,9 @@ def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:
             where=str(draft.place.at("inputs", ROBOTS_INPUT)),
             fix="pass the records with --robots-txt WARC_FILES, or remove more_crawlers",
         )
-    if not options:
+    if not extra_crawlers:
         return draft
+    options = {"more_crawlers": extra_crawlers}
     for name, job in draft.jobs.items():
         config = job.get("config") or {}
         if draft.role_of(name) == "robots_records" and isinstance(config, Mapping):

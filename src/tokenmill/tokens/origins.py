@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, MissingExtraError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.run_folder.listing.input_files import InputFile
@@ -82,14 +82,6 @@ class Vocabulary:
         if self.trainer:
             return f"{size}the tokenizer that job {self.trainer} trains"
         return f"{size}tokenizer {self.sha256[:12]} ({self.where})"
-
-
-def has_entry(origin: InputOrigin, *entries: str) -> bool:
-    """Return whether a job with one of these entries writes an input.
-
-    Deprecated: use ``tokenmill.executors.planning.estimate.InputOrigin.role``.
-    """
-    return moved.first_name(origin.entry) in map(moved.first_name, entries)
 
 
 def tokenizer_at(origin: InputOrigin | None, end_token: str = END_TOKEN) -> Vocabulary | None:

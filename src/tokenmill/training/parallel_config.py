@@ -46,11 +46,6 @@ class ParallelConfig:
     """Cost of the embedding, in layers, that the first stage is charged when layers are split into stages."""
     head_cost: float = 0.0
     """Cost of the output layer and the loss, in layers, that the last pipeline stage is charged."""
-    shard_optimizer: bool = True
-    """Whether the data parallel ranks shard any model states.
-
-    Deprecated: use ``sharding: none`` in place of ``shard_optimizer: false``.
-    """
     sharding: Literal["auto", "none", "optimizer", "gradients", "parameters"] = added("auto")
     """Model states that the data parallel ranks shard.
 
@@ -88,15 +83,7 @@ class ParallelConfig:
                 got=f"recompute: {self.recompute}",
                 fix="--set jobs.JOB.config.parallel.recompute=full",
             )
-        if not self.shard_optimizer and self.sharding not in ("auto", "none"):
-            raise ConfigError(
-                "shard_optimizer and sharding contradict each other",
-                where="shard_optimizer",
-                expected=f"true with sharding: {self.sharding}",
-                got="false",
-                fix="remove shard_optimizer",
-            )
-        allows_groups = self.shard_optimizer and self.sharding in ("auto", "gradients", "parameters")
+        allows_groups = self.sharding in ("auto", "gradients", "parameters")
         if not self.shard_group_size >= 0 or (self.shard_group_size and not allows_groups):
             raise ConfigError(
                 "invalid size of the sharding groups",
@@ -111,9 +98,7 @@ class ParallelConfig:
         """The value of ``sharding``, with ``auto`` resolved to the least that the other options allow."""
         if self.sharding != "auto":
             return self.sharding
-        if self.shard_group_size:
-            return "gradients"
-        return "optimizer" if self.shard_optimizer else "none"
+        return "gradients" if self.shard_group_size else "optimizer"
 
     @property
     def recompute_kind(self) -> Recompute:

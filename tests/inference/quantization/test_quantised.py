@@ -9,7 +9,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.quantization.quantised import QuantisedLinear
-from tokenmill.inference.stored_weights import quantised_model
+from tokenmill.inference.stored_weights import load_part, whole_tensors
 from tokenmill.kernels.packed_products import unpacked
 from tokenmill.models.layer_configs import LatentConfig
 from tokenmill.models.presets import preset
@@ -59,6 +59,7 @@ def test_unsupported_weight_quantization_is_rejected_with_the_valid_formats() ->
 @torch.inference_mode()
 def test_quantizing_while_loading_matches_quantizing_after_loading(options):
     whole, config = random_model(**options), EngineConfig(weights="int4")
-    early = Engine(quantised_model(whole.config, whole.state_dict().items(), "int4"), config).model
+    tensors = whole_tensors(whole.state_dict().items())
+    early = Engine(load_part(whole.config, tensors, one_world(), torch.float32, "int4"), config).model
     late, ids = Engine(whole, config).model, torch.arange(30)[None]
     assert torch.equal(early.logits(early(ids)), late.logits(late(ids)))

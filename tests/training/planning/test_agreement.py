@@ -105,7 +105,7 @@ def test_chosen_parallel_options_change_when_triton_is_disabled_or_unavailable(s
 
 @pytest.mark.parametrize(
     "written",
-    [{"sharding": "optimizer"}, {"sharding": "none"}, {"recompute": "none"}, {"shard_optimizer": False}],
+    [{"sharding": "optimizer"}, {"sharding": "none"}, {"recompute": "none"}],
 )
 def test_explicit_parallel_option_is_kept_even_if_it_does_not_fit_in_memory(start, written):
     chosen = start(config_of("llama-32b", parallel=ParallelConfig(**written)), 8)

@@ -29,7 +29,7 @@ def layout_of(name: str, seq_len: int, **options: object) -> TrainingLayout:
         ("llama-1b", 2048, {}, ("optimizer", "none")),
         ("llama-8b", 8192, {}, ("gradients", "none")),
         ("llama-8b", 8192, {"sharding": "optimizer"}, ("optimizer", "full")),
-        ("llama-8b", 8192, {"shard_optimizer": False, "tp": 4}, ("none", "none")),
+        ("llama-8b", 8192, {"sharding": "none", "tp": 4}, ("none", "none")),
         ("llama-32b", 2048, {}, ("parameters", "none")),
         ("llama-32b", 4096, {}, ("parameters", "selective")),
         ("llama-32b", 4096, {"compile": True}, ("parameters", "full")),

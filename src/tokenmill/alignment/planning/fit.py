@@ -257,7 +257,7 @@ def _changes(asked: Setup, *, is_gang: bool, max_tokens_key: str) -> Iterator[li
             replace(asked, parallel=replace(parallel, recompute="auto", recompute_layers=0)),
         )
     ]
-    if parallel.shard_optimizer:
+    if parallel.sharding != "auto":
         yield [
             ([f"{prefix}parallel.sharding=auto"], replace(asked, parallel=replace(parallel, sharding="auto")))
         ]

@@ -196,12 +196,3 @@ def rate_cases(
         counts[TRUNCATED] += num_cut
         _log.warning("%d replies of the judge were cut off before a score: raise its max_tokens", num_cut)
     return [_SCORES.index(int(match[1])) / (len(_SCORES) - 1) if match else math.nan for match in matches]
-
-
-def ratings(config: EndpointConfig, rubric: str, pairs: Sequence[tuple[str, str]]) -> list[float]:
-    """Return a rating from 0 to 1 for each question and answer, or NaN if the reply has no score.
-
-    Deprecated: use a reward of the kind ``judge``.
-    """
-    cases = [write_case("", {}, question, answer, ()) for question, answer in pairs]
-    return rate_cases(config, rubric, cases, {"max_tokens": 32}, Counter())

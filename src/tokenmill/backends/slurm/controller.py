@@ -552,15 +552,3 @@ def _read_intents(run_url: str) -> list[dict[str, Any]]:
     folder = storage.join(run_url, "controllers")
     urls = [storage.join(folder, token, "intent.json") for token in storage.list_names(folder)]
     return [storage.read_json(url) for url in urls if storage.exists(url)]
-
-
-def cancel_controllers(run_url: str) -> None:
-    """Cancel the controllers of a run, if it has any.
-
-    Deprecated: use ``tokenmill.operations.cancel.cancel``, which cancels the run with its controllers.
-
-    Raises:
-        SubmissionError: the scheduler does not answer.
-    """
-    if names := controller_names(run_url):
-        cancel_jobs(names)

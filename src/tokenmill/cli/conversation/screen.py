@@ -129,11 +129,3 @@ class AnswerPrinter:
 def print_note(text: str, *, is_dim: bool = False) -> None:
     """Print a note to stderr, where it does not mix with the answer on stdout."""
     _Writer(sys.stderr, is_dim=is_dim).write(f"{text}\n")
-
-
-def for_stdout(text: str) -> str:
-    """Return a model's text without control characters if stdout is a terminal, and else unchanged.
-
-    Deprecated: use ``tokenmill.cli.command.Output.show``.
-    """
-    return printable(text) if sys.stdout.isatty() else text

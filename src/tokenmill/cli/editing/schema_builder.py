@@ -11,7 +11,6 @@ from typing import Any, cast
 from tokenmill.cli.editing.docstrings import read_declarations, summarize
 from tokenmill.config.values import plain
 from tokenmill.config.yaml_values import format_value
-from tokenmill.recipes.block_defaults import NEW_BLOCK_DEFAULTS
 from tokenmill.recipes.flags.key_schema import Schema, TypeSchemaBuilder
 
 
@@ -25,31 +24,11 @@ class SchemaBuilder(TypeSchemaBuilder):
         return {"description": summarize(cls).replace("``", "`")}
 
     def _describe_field(self, cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
-        described = _describe_default(item) | _describe_new_default(cls, item)
+        described = _describe_default(item)
         _, docstring = read_declarations(cast("Any", cls))[item.name]
         if docstring:
             described["description"] = docstring.replace("``", "`")
         return described
-
-
-def _describe_new_default(cls: type[Any], item: dataclasses.Field[Any]) -> Schema:
-    """Return the current default of a block's field, if it differs from the default in the class.
-
-    The class keeps its original default. The recipe loader writes the newer one into the blocks of new runs.
-    """
-    if not cls.__module__.startswith("tokenmill."):  # a user's block keeps its own defaults
-        return {}
-    for new_default in NEW_BLOCK_DEFAULTS:
-        if getattr(cls, "kind", "") != new_default.kind or item.name != new_default.key:
-            continue
-        if not new_default.only_with:
-            return {"default": new_default.value}
-        return {
-            "default": new_default.value,
-            "x-default-with": new_default.only_with,
-            "x-default-else": item.default,
-        }
-    return {}
 
 
 def _read_default(item: dataclasses.Field[Any]) -> Any:

@@ -46,16 +46,13 @@ _INDEX = Workload(seconds_per_gb=40, max_shard_bytes=100_000_000, memory_per_byt
 class RobotsJobConfig:
     """Settings of ``run_records``. A recipe derives them from its ``consent`` block."""
 
-    version: Literal[1, 2] = added(1)
-    """Version of the robots.txt parser. New runs get version 2.
-
-    Version 2 also reads lines without a colon or with a typo, and knows more crawlers.
-    """
+    version: Literal[2] = 2
+    """Version of the robots.txt parser and of its list of crawlers."""
     more_crawlers: tuple[str, ...] = added(())
     """Names of additional crawlers whose rules are kept."""
 
     def __post_init__(self) -> None:
-        list_crawlers(self.version, self.more_crawlers)  # called only to validate the names
+        list_crawlers(self.more_crawlers)  # called only to validate the names
 
 
 @role("robots_records")
@@ -85,11 +82,11 @@ def run_records(config: RobotsJobConfig, task: Task) -> None:
 
 def _read_rows(config: RobotsJobConfig, task: Task) -> Iterator[tuple[int, int, str, bytes]]:
     """Yield the key, rank, date and packed answer of each usable response in the shard."""
-    crawlers = list_crawlers(config.version, config.more_crawlers)
+    crawlers = list_crawlers(config.more_crawlers)
 
     @functools.lru_cache(maxsize=128)
     def pack_rules(body: bytes) -> bytes:
-        return pack_answer(parse_robots(body, crawlers, config.version))
+        return pack_answer(parse_robots(body, crawlers))
 
     for response in _read_shard(task):
         origin, path = split_url(response.url)

@@ -15,7 +15,6 @@ from tokenmill.base.extras import optional
 from tokenmill.base.internals import has_internal
 from tokenmill.data.extraction.agreement import consensus_extractor
 from tokenmill.data.extraction.article import article, marked_article
-from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.prepare import prepare_html, restore_text
 from tokenmill.data.extraction.tables import without_layout
 
@@ -81,11 +80,11 @@ def _disable_class_lookup() -> None:
         )
 
 
-def fast(options: frozenset[str], version: int = NEWEST_VERSION) -> Extractor:
+def fast(options: frozenset[str]) -> Extractor:
     """Build tokenmill's own learned extractor."""
     from tokenmill.data.extraction.fast.text import main_text  # deferred: other extractors need no numpy
 
-    return partial(main_text, tables="tables" in options, version=version)
+    return partial(main_text, tables="tables" in options)
 
 
 def resiliparse(options: frozenset[str]) -> Extractor:

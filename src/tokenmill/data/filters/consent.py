@@ -13,7 +13,7 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.robots_index import RobotsIndex
 from tokenmill.data.terms_of_use.licences import FAMILIES, family_of
-from tokenmill.data.terms_of_use.robots_txt import FIRST_CRAWLERS, list_crawlers
+from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, list_crawlers
 from tokenmill.data.terms_of_use.signals import DIRECTIVES, Signal
 from tokenmill.data.terms_of_use.stated_licences import read_licences
 from tokenmill.errors import ConfigError, InputError
@@ -30,13 +30,13 @@ class RobotsTxtConfig:
     """Block type."""
     index_files: tuple[str, ...] = ("input:robots_txt",)
     """Files of the robots.txt index, as ``tokenmill.data.consent.robots_jobs.run_index`` writes them."""
-    version: Literal[1, 2] = added(1)
-    """Version of the built-in list of crawlers. Version 2 adds DeepSeekBot, TikTokSpider and Timpibot."""
+    version: Literal[2] = 2
+    """Version of the built-in list of crawlers."""
     more_crawlers: tuple[str, ...] = added(())
     """Further crawlers to look up. A recipe copies them from its block ``consent``."""
 
     def __post_init__(self) -> None:
-        list_crawlers(self.version, self.more_crawlers, "robots_txt.more_crawlers")
+        list_crawlers(self.more_crawlers, "robots_txt.more_crawlers")
         if not self.index_files:
             raise ConfigError(
                 "the robots.txt index has no files", where="index_files", expected="[input:NAME]"
@@ -49,7 +49,7 @@ class RobotsTxt(Filter, takes_batches=True):
     def __init__(self, config: RobotsTxtConfig) -> None:
         super().__init__(config.kind)
         self._index = RobotsIndex(config.index_files)
-        self._crawlers = list_crawlers(config.version, config.more_crawlers)
+        self._crawlers = list_crawlers(config.more_crawlers)
 
     def judge(self, document: Document) -> None:
         """Set the metadata ``robots_txt_disallows``, if the index has the document's site."""
@@ -69,7 +69,7 @@ class ConsentConfig:
     """Block type."""
     opt_outs: tuple[Signal, ...] = get_args(Signal)
     """The opt-out signals that drop a document."""
-    crawlers: tuple[str, ...] = FIRST_CRAWLERS
+    crawlers: tuple[str, ...] = AI_CRAWLERS
     """A robots.txt counts as an opt-out if it disallows the document for any of these crawlers."""
     more_crawlers: tuple[str, ...] = added(())
     """Further crawlers whose rules in robots.txt count, by their product tokens, such as ``Amazonbot``."""
@@ -89,7 +89,7 @@ class ConsentConfig:
     """
 
     def __post_init__(self) -> None:
-        _check_names("crawler", self.crawlers, list_crawlers(2, self.more_crawlers, "consent.more_crawlers"))
+        _check_names("crawler", self.crawlers, list_crawlers(self.more_crawlers, "consent.more_crawlers"))
         _check_names("directive", self.directives, DIRECTIVES)
         _check_names("licence", map(family_of, self.licences), FAMILIES)
 

@@ -5,9 +5,9 @@ Penedo et al. 2024, "The FineWeb Datasets", arXiv 2406.17557, the replacements a
 the original chooses the replacement, so equal addresses stay equal and the order of documents does not
 matter.
 
-The rules have versions. The patterns here are version 1, which the published recipes use. ``pii_rules`` has
-version 2, and ``pii_emails``, ``pii_numbers`` and ``pii_phones`` add versions 3 and 4. A *cue* is a word near
-a number, such as "phone" or "card", that shows what the number is.
+The rules have two versions. The patterns here are version 1, which the published recipes use. ``pii_rules``,
+``pii_emails``, ``pii_numbers`` and ``pii_phones`` have version 4, the default. A *cue* is a word near a
+number, such as "phone" or "card", that shows what the number is.
 """
 
 import bisect
@@ -24,7 +24,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters import pii_emails, pii_keys, pii_numbers, pii_phones, pii_rules, pii_source
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.cell_rewriting import judge_cells, judge_lines
-from tokenmill.data.filters.pii_phones_v3 import Version3PhoneFinder
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError
 
@@ -34,11 +33,11 @@ _Rule = tuple[str, Callable[[str], Iterator[_Span]], tuple[str, ...]]
 _REPLACEMENTS = tuple(
     f"{kind}_replacements" for kind in ("email", "address", "phone", "ipv6", "card", "iban")
 )
-_FIRST_VERSIONS = {
-    **dict.fromkeys(("cards", "in_code", "ipv6_replacements", "card_replacements", "source_code"), 2),
-    **dict.fromkeys(("ibans", "iban_replacements", "phone_regions"), 3),
-}
-"""The version of the rules that introduced each option."""
+_OPTIONS_OF_VERSION_4 = (
+    *("cards", "in_code", "ipv6_replacements", "card_replacements", "source_code"),
+    *("ibans", "iban_replacements", "phone_regions"),
+)
+"""The options that version 1 of the rules does not support."""
 _ENDS_A_STRING = re.compile(r"""["'`\\{}\r\n]|\*/""")
 """Matches characters that could end a string or a comment in source code."""
 _ATOM = r"A-Za-z0-9!#$%&'*+/=?^_`{|}~-"
@@ -97,48 +96,46 @@ class PiiConfig:
     """Replacements for IPv4 addresses. The defaults are FineWeb's, and were unresponsive when chosen."""
     phone_replacements: tuple[str, ...] = ("202-555-0101", "202-555-0142", "202-555-0187")
     """Replacements for telephone numbers, from the North American range reserved for fiction."""
-    version: Literal[1, 2, 3, 4] = added(1)
+    version: Literal[1, 4] = 4
     """Version of the detection rules.
 
-    Version 1 has the rules of the published recipes. Version 2 keeps version numbers, file names and the
-    examples in code, and also replaces IPv6 addresses and card numbers. A recipe sets it unless the recipe
-    names a version. Version 3 adds IBANs, the cards of all issuers, e-mail addresses in any script and, with
-    ``phones``, national numbers. In version 4, a telephone number must look like one even after a cue such as
-    "phone", and a value is replaced throughout a source file.
+    Version 1 has the rules of the published recipes. Version 4 keeps version numbers, file names and the
+    examples in code. It also replaces IPv6 addresses, card numbers, IBANs, e-mail addresses in any script
+    and, with ``phones``, national numbers.
     """
     cards: bool = added(True)
-    """Replace the numbers of payment cards (version 2)."""
+    """Replace the numbers of payment cards (version 4)."""
     in_code: Literal["replace", "drop", "keep"] = added("replace")
-    """Action for personal data in Markdown code: replace it, drop the document, or keep it (version 2)."""
+    """Action for personal data in Markdown code: replace it, drop the document, or keep it (version 4)."""
     ipv6_replacements: tuple[str, ...] = added(("2001:db8::1", "2001:db8:4:2::17", "2001:db8:85a3::7334"))
     """Replacements for IPv6 addresses, from the range for documentation (RFC 3849)."""
     card_replacements: tuple[str, ...] = added(("0000000000000000",))
     """Replacements for card numbers."""
     phone_regions: tuple[str, ...] = added(())
-    """Regions whose national telephone numbers are replaced, as ISO 3166 codes such as DE (version 3).
+    """Regions whose national telephone numbers are replaced, as ISO 3166 codes such as DE (version 4).
 
     It needs ``phones``. If empty, the regions of each document's language are used. The country domain of a
     document's URL always counts too.
     """
     ibans: bool = added(True)
-    """Replace international bank account numbers (version 3)."""
+    """Replace international bank account numbers (version 4)."""
     iban_replacements: tuple[str, ...] = added(("XX00000000000000000000",))
     """Replacements for IBANs."""
     source_code: bool = added(False)
     """Treat each whole document as code, to which ``in_code`` applies.
 
-    Set it for source files (version 2).
+    Set it for source files (version 4).
     """
 
     def __post_init__(self) -> None:
         for name in _REPLACEMENTS:
             self._check_replacements(name)
-        for name, version in _FIRST_VERSIONS.items():
-            if self.version < version and getattr(self, name) != getattr(PiiConfig, name):
+        for name in _OPTIONS_OF_VERSION_4:
+            if self.version == 1 and getattr(self, name) != getattr(PiiConfig, name):
                 raise ConfigError(
-                    f"version {self.version} of the pii rules does not support this option",
+                    "version 1 of the pii rules does not support this option",
                     where=f"pii.{name}",
-                    fix=f"add version: {version} to the block",
+                    fix="set version: 4 in the block",
                 )
         if self.phone_regions:
             pii_phones.check_regions(self.phone_regions)
@@ -177,9 +174,8 @@ class Pii(Filter, takes_batches=True):
         self._config = config
         self._document = Document("", "")  # the current document, whose language and URL the phone rule needs
         self._scanned: tuple[str, list[_Span]] = ("", [])  # the last scanned text and its runs of digits
-        has_version_3 = config.version > 2
-        finder_class = Version3PhoneFinder if config.version == 3 else pii_phones.PhoneFinder
-        self._phones = finder_class(config.phone_regions) if config.phones and has_version_3 else None
+        checks_phones = config.phones and config.version > 1
+        self._phones = pii_phones.PhoneFinder(config.phone_regions) if checks_phones else None
         # The rules run in this order, each on the text that the previous rules have left.
         rules: list[tuple[bool, _Rule]] = [
             (config.emails, ("emails", self._find_emails, config.email_replacements)),
@@ -188,7 +184,7 @@ class Pii(Filter, takes_batches=True):
                 ("addresses", self._find_ipv6, config.ipv6_replacements),
             ),
             (config.addresses, ("addresses", self._find_ipv4, config.address_replacements)),
-            (config.ibans and has_version_3, ("ibans", self._find_ibans, config.iban_replacements)),
+            (config.ibans and config.version > 1, ("ibans", self._find_ibans, config.iban_replacements)),
             (config.cards and config.version > 1, ("cards", self._find_cards, config.card_replacements)),
             (config.phones, ("phones", self._find_phones, config.phone_replacements)),
         ]
@@ -255,23 +251,13 @@ class Pii(Filter, takes_batches=True):
         if self._config.version == 1:
             return emails(text)
         is_source = self._config.source_code
-        if self._config.version == 2:
-            masked = pii_rules.mask_accents(text)
-            spans: Iterator[_Span] = filter(
-                None, (pii_rules.narrow_email(masked, *span) for span in emails(masked))
-            )
-            if not is_source:
-                return spans
-        else:
-            spans = pii_emails.find_emails(text)
+        spans = pii_emails.find_emails(text)
         return (pii_source.trim_email(text, *span, is_source=is_source) for span in spans)
 
     def _find_ibans(self, text: str) -> Iterator[_Span]:
         return pii_numbers.find_ibans(text, self._find_digit_runs(text))
 
     def _find_cards(self, text: str) -> Iterator[_Span]:
-        if self._config.version == 2:
-            return pii_rules.find_cards(text)
         return pii_numbers.find_cards(text, self._find_digit_runs(text))
 
     def _find_phones(self, text: str) -> Iterator[_Span]:
@@ -325,7 +311,7 @@ class Pii(Filter, takes_batches=True):
                 self._is_personal_in_code(name, reading, span) for reading in readings
             ):
                 in_code.append(span)
-        if in_code and config.source_code and config.in_code == "replace" and config.version > 3:
+        if in_code and config.source_code and config.in_code == "replace":
             in_code = pii_source.spread_over_file(name, text, spans, in_code)
         to_replace = sorted(in_prose + in_code)
         for event, count in (("kept_in_code", len(set(spans) - set(to_replace))), ("in_code", len(in_code))):
@@ -338,7 +324,7 @@ class Pii(Filter, takes_batches=True):
         config = self._config
         if config.source_code and pii_source.is_syntax(name, text, *span):
             return False
-        if (config.source_code or config.version > 2) and pii_source.is_example(name, text, *span):
+        if pii_source.is_example(name, text, *span):
             return False
         return pii_rules.is_personal_in_code(name, text, *span)
 

@@ -1,4 +1,4 @@
-"""Find e-mail addresses in any script (RFC 6531), for the block ``pii`` from version 3 on.
+"""Find e-mail addresses in any script (RFC 6531), for version 4 of the block ``pii``.
 
 The search starts at each ``@``. It reads the domain forwards and the local part backwards, and then lets
 ``pii_rules.narrow_email`` reject version numbers and file names.

@@ -1,4 +1,4 @@
-"""Find IBANs and the payment cards of all issuers, for the block ``pii`` from version 3 on.
+"""Find IBANs and the payment cards of all issuers, for version 4 of the block ``pii``.
 
 ``find_digit_runs`` scans a text once for runs of digits. The rules here and the rules for telephone numbers
 then look only at these runs.

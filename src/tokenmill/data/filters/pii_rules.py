@@ -1,7 +1,7 @@
-"""Version 2 of the rules of the block ``pii``: a match must also look like personal data in context.
+"""Shared rules of version 4 of the block ``pii``: a match must also look like personal data in context.
 
 The rules tell e-mail addresses from file names, IP addresses from version numbers, and payment cards from
-other numbers. Later versions build on them. A *cue* is a nearby word that shows what a match is.
+other numbers. A *cue* is a nearby word that shows what a match is.
 
 Every search pattern begins with a literal or a character class, which ``re`` finds quickly, and only a
 bounded context is examined. So the time is linear in the text.
@@ -115,15 +115,6 @@ _TEST_CARD = lazy_pattern(r".*(?:(\d\d)\1\1|(\d{3})\2\2)|378282246310005|3714496
 """Matches the card numbers that payment services publish for tests. Nearly all repeat their digits."""
 
 
-def mask_accents(text: str) -> str:
-    """Replace each accented Latin letter with ``x``, so that ASCII patterns match addresses with accents.
-
-    The text keeps its length. Other scripts are not masked, since some of them put no space between a
-    sentence and an address.
-    """
-    return _ACCENTED.sub("x", text) if "@" in text and not text.isascii() else text
-
-
 def mask_escapes(text: str) -> str:
     r"""Replace the escapes of JSON with white space, so that a value after one does not continue a word.
 
@@ -194,18 +185,6 @@ def find_ipv6(text: str) -> Iterator[Span]:
             if sum(map(bool, address.split(":"))) >= _MIN_IPV6_GROUPS:
                 yield head.start(), head.start() + len(address)
                 break
-
-
-def find_cards(text: str) -> Iterator[Span]:
-    """Yield the spans of numbers with a card issuer's prefix and length, and a valid Luhn check digit.
-
-    One in ten random numbers has the right check digit, so a number must also be near a word for a card, or
-    in a sentence.
-    """
-    for match in _CARD.finditer(text):
-        digits = re.sub(r"\D", "", match[0])
-        if is_of_large_issuer(digits) and passes_luhn(digits) and is_card_in_context(text, *match.span()):
-            yield match.span()
 
 
 def is_of_large_issuer(digits: str) -> bool:

@@ -1,4 +1,4 @@
-"""Versions 2 and 3 of the rules of the block ``secrets``.
+"""The rules of the block ``secrets`` that go beyond fixed token formats.
 
 They find passwords and tokens in their usual places, private keys, and, with the library Kingfisher, the
 credentials of many providers. A reported span never includes a quote or other syntax of the surrounding code,

@@ -5,7 +5,7 @@ header. The last rule matches a high-entropy value that is assigned to a name su
 (Li et al. 2023, arXiv 2305.06161, section 4) and The Stack v2 (arXiv 2402.19173, section 3) use a trained
 model instead, which detects more types.
 
-The patterns here are version 1 of the rules. ``secret_rules`` has the later versions.
+The fixed formats are here, and ``secret_rules`` has the other rules.
 """
 
 import re
@@ -22,9 +22,8 @@ from tokenmill.data.filters.cell_rewriting import judge_cells
 from tokenmill.data.filters.code_languages import language_of
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.filters.pii_rules import mask_escapes
-from tokenmill.data.filters.secret_rules import Found, entropy
+from tokenmill.data.filters.secret_rules import Found
 from tokenmill.data.row_text import RowText
-from tokenmill.errors import ConfigError
 
 _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
     (name, tuple(marks.split()), lazy_pattern(pattern))
@@ -47,25 +46,12 @@ _FORMATS: tuple[tuple[str, tuple[str, ...], re.Pattern[str]], ...] = tuple(
             ".eyJ",
             r"\beyJ[A-Za-z0-9_-]{10,2000}\.eyJ[A-Za-z0-9_-]{10,4000}\.[A-Za-z0-9_-]{10,1000}",
         ),
-        (
-            "private_key",
-            "PRIVATE KEY",
-            r"-----BEGIN (?:[A-Z]{2,10} )?PRIVATE KEY(?: BLOCK)?-----"
-            r"""(?=[\s\\nr"'+,]{1,80}(?:[A-Za-z0-9+/=]{32}|[A-Z][\w-]{2,20}: ))""",
-        ),
     )
 )
 """For each type of secret, its name, its marker substrings and its pattern.
 
 Every match contains a marker, so a text without one need not be searched.
 """
-_ASSIGNED = lazy_pattern(
-    r"""(?i)(?<![a-z])(?:pass(?:word|wd)|secret|token|api_?key|auth_?key|access_?key|private_?key|client_?secret)"""
-    r"""[\w-]{0,20}["']?\s{0,8}(?:=>|:=|=|:)\s{0,8}["']([A-Za-z0-9+/=_\-.~!@#$%^&*]{16,200})["']"""
-)
-_PLACEHOLDER = lazy_pattern(
-    r"(?i)example|placeholder|changeme|your|dummy|sample|secret|password|xxx|1234|\.\.\."
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,23 +69,14 @@ class SecretsConfig:
 
     0 turns this rule off.
     """
-    version: Literal[1, 2, 3] = added(1)
+    version: Literal[3] = 3
     """Version of the detection rules.
 
-    Version 2 also finds short passwords, unquoted values in scripts and settings, passwords in URLs, and
-    every further occurrence of a secret in its file. In a private key, it replaces only the base64. Version 3
-    also finds a short password again wherever it is a whole string in its file.
+    They find known token formats, short passwords, unquoted values in scripts and settings, passwords in
+    URLs, and every further occurrence of a secret in its file. In a private key, only the base64 is replaced.
     """
     scanner: bool = added(False)
-    """Also apply Kingfisher's rules for the credentials of several hundred providers, offline (version 2)."""
-
-    def __post_init__(self) -> None:
-        if self.scanner and self.version == 1:
-            raise ConfigError(
-                "version 1 of the secrets rules does not support this option",
-                where="secrets.scanner",
-                fix="add version: 2 to the block",
-            )
+    """Also apply Kingfisher's rules for the credentials of several hundred providers, offline."""
 
 
 class Secrets(Filter, takes_batches=True):
@@ -118,10 +95,7 @@ class Secrets(Filter, takes_batches=True):
     def judge(self, document: Document) -> str | None:
         """Drop a document with secrets under the type of the first one, or replace all of them."""
         text = document.text
-        if self._config.version == 1:
-            matches = sorted(secrets(text, self._config.min_entropy), key=lambda item: item[:2])
-        else:
-            matches = self._find_all(document)
+        matches = self._find_all(document)
         if not matches:
             return None
         for _, _, name in matches:
@@ -140,9 +114,9 @@ class Secrets(Filter, takes_batches=True):
     def judge_row(self, document: Document) -> str | None:
         """Judge each column or message of a row separately.
 
-        From version 2 on, a secret that is replaced in one of them is also searched for in the others.
+        A secret that is replaced in one of them is also searched for in the others.
         """
-        if self._config.version > 1 and self._config.action == "replace":
+        if self._config.action == "replace":
             text = "\n".join(cell.text for cell in RowText(document).cells)
             found = self._find_all(Document(document.id, text, document.url, document.metadata))
             self._found_in_row = {text[start:end]: name for start, end, name in reversed(found)}
@@ -154,7 +128,7 @@ class Secrets(Filter, takes_batches=True):
             self._found_in_row = {}
 
     def _find_all(self, document: Document) -> list[Found]:
-        """Return the secrets that version 2 or 3 of the rules finds, in order, with overlaps merged."""
+        """Return the secrets of a document, in order, with overlaps merged."""
         config = self._config
         text = document.text
         found = [(*match.span(), name) for match, name in _match_formats(text) if _is_real(match[0], name)]
@@ -162,12 +136,12 @@ class Secrets(Filter, takes_batches=True):
         if config.min_entropy:
             language = document.metadata.get("lang") or language_of(path_of(document, "path"), text)
             found += secret_rules.find_assigned(text, str(language), config.min_entropy)
-        # Search for further occurrences of the secrets that are known by now: long values anywhere, and from
-        # version 3 on, any value that is a whole string. Both dicts map a value to its type.
+        # Search for further occurrences of the secrets that are known by now: long values anywhere, and any
+        # value that is a whole string. Both dicts map a value to its type.
         long_values = dict(secret_rules.find_scanned(text)) if config.scanner else {}
         known = self._found_in_row | {text[start:end]: name for start, end, name in reversed(found)}
         long_values |= {value: name for value, name in known.items() if 16 <= len(value) <= 500}
-        if config.version > 2 and known:
+        if known:
             string_values = self._found_in_row | {text[start:end]: name for start, end, name in found}
             found += secret_rules.find_strings(text, string_values)
         found += secret_rules.find_values(text, long_values)
@@ -187,27 +161,13 @@ def _merge_overlaps(found: list[Found]) -> list[Found]:
 
 
 def _is_real(value: str, name: str) -> bool:
-    """Return whether a match of ``_FORMATS`` counts as a secret from version 2 on.
+    """Return whether a match of ``_FORMATS`` counts as a secret.
 
     For example, an OpenAI key needs digits, since the names of CSS classes begin with ``sk-`` too.
     """
     if name in ("openai_key", "slack_token"):
         return bool(re.search(r"\d.*\d", value))
-    return name != "private_key" and not value.endswith("EXAMPLE")
-
-
-def secrets(text: str, min_entropy: float = 3.5) -> Iterator[tuple[int, int, str]]:
-    """Yield the start, end and type of each secret that version 1 finds, grouped by type.
-
-    >>> list(secrets("id = AKIAIOSFODNN7EXAMPLA"))
-    [(5, 25, 'aws_key')]
-    """
-    for match, name in _match_formats(text):
-        yield match.start(), match.end() if name != "private_key" else _key_end(text, match), name
-    if min_entropy:
-        for match in _ASSIGNED.finditer(mask_escapes(text)):
-            if entropy(match[1]) >= min_entropy and not _PLACEHOLDER.search(match[1]):
-                yield match.start(1), match.end(1), "assigned_secret"
+    return not value.endswith("EXAMPLE")
 
 
 def _match_formats(text: str) -> Iterator[tuple[re.Match[str], str]]:
@@ -216,10 +176,3 @@ def _match_formats(text: str) -> Iterator[tuple[re.Match[str], str]]:
             continue
         for match in pattern.finditer(mask_escapes(text)):
             yield match, name
-
-
-def _key_end(text: str, match: re.Match[str]) -> int:
-    """Return the offset after a private key's END line, or the text's length if the key is truncated."""
-    closing = match[0].replace("BEGIN", "END")
-    pos = text.find(closing, match.end())
-    return pos + len(closing) if pos >= 0 else len(text)

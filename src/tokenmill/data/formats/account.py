@@ -131,8 +131,6 @@ class Account:
     """
     returns_table: Callable[[], bool] = lambda: False
     """Whether the job outputs the user's own table, so that rows without text are documents too."""
-    row_mode: Callable[[], str] = lambda: "none"
-    """Deprecated: use ``keeps_rows`` for the mode ``columns``, and ``returns_table`` for ``whole``."""
     find_input: Callable[[Piece], WholeInput] | None = None
     """Returns the whole input that a file belongs to. If this is None, every file must be readable."""
     files: _Files = field(default_factory=_Files)

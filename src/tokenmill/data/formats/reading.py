@@ -140,11 +140,11 @@ class ReaderConfig:
     """Numbers of the MediaWiki namespaces whose pages become documents. Namespace 0 has the articles."""
     max_wiki_cpu_seconds: float = added(60.0)
     """Last-resort limit on the CPU time of parsing one page of a MediaWiki dump, in seconds."""
-    licence_version: Literal[1, 2] = added(1)
-    """Version of the rules by which the format ``code`` finds licences. New runs get version 2.
+    licence_version: Literal[2] = added(2)
+    """Version of the rules by which the format ``code`` finds licences.
 
-    In version 2, terms that are not understood give ``LicenseRef-unknown``, and a choice of licences or a
-    licence for the documentation applies only within its scope.
+    Terms that are not understood give ``LicenseRef-unknown``, and a choice of licences or a licence for the
+    documentation applies only within its scope.
     """
     digests: Literal["ignore", "count", "drop"] = "count"
     """Action for WARC records with a wrong digest: keep them, keep and count them, or drop them."""
@@ -241,22 +241,13 @@ class ReadContext:
     @functools.cached_property
     def keeps_rows(self) -> bool:
         """Whether documents need a ``RowLayout``, because their original rows will be written out again."""
-        is_wanted = self._reads_text_rows and (
-            self.account.keeps_rows() or self.account.row_mode() == "columns"
-        )
+        is_wanted = self._reads_text_rows and (self.account.keeps_rows())
         return is_wanted or self.returns_table
 
     @functools.cached_property
     def returns_table(self) -> bool:
         """Whether the job outputs the user's own table, so that rows without text are documents too."""
-        return self._reads_text_rows and (self.account.returns_table() or self.account.row_mode() == "whole")
-
-    @functools.cached_property
-    def row_mode(self) -> str:
-        """Deprecated: use ``keeps_rows`` for the mode ``columns``, and ``returns_table`` for ``whole``."""
-        if self.returns_table:
-            return "whole"
-        return "columns" if self.keeps_rows else "none"
+        return self._reads_text_rows and (self.account.returns_table())
 
     @functools.cached_property
     def may_have_conversations(self) -> bool:

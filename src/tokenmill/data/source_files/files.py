@@ -45,7 +45,7 @@ def decode_file(data: bytes, encoding: str = "") -> tuple[str, str]:
     return "", "not_utf8"
 
 
-def describe_file(document: Document, path: str, inherited_licence: str, licence_version: int) -> None:
+def describe_file(document: Document, path: str, inherited_licence: str) -> None:
     """Fill in a source file's language, origin and licence, and convert a notebook to a script.
 
     The document is changed in place. A language or origin that the metadata already has is kept.
@@ -62,4 +62,4 @@ def describe_file(document: Document, path: str, inherited_licence: str, licence
     metadata["lang"] = metadata.get("lang") or detect_language(path, document.text)
     metadata.setdefault("is_vendored", is_vendored(path))
     metadata.setdefault("is_generated", is_generated(path, document.text))
-    metadata["licence"] = find_file_licence(document.text, inherited_licence, licence_version)
+    metadata["licence"] = find_file_licence(document.text, inherited_licence)

@@ -20,7 +20,7 @@ from dataclasses import replace
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.data.filters.code_origin import is_allowed
 from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT, find_id
-from tokenmill.data.source_files import licence_version1, licences
+from tokenmill.data.source_files import licences
 from tokenmill.data.source_files.headers import find_legal_comments
 from tokenmill.data.source_files.licence_terms import (
     find_doubt_in_header,
@@ -37,7 +37,7 @@ _README = lazy_pattern(r"(?i)(?:^|/)readme(?:\.\w+)?$")
 _OTHER_LICENCE_FILE = lazy_pattern(
     r"(?:^|/)(?:LICEN[CS]E\.(?:html?|rtf|adoc|org)|(?i:eula(?:\.(?:txt|md|rtf|pdf))?))$"
 )
-"""Matches the paths of licence files that only version 2 of the rules reads."""
+"""Matches the paths of licence files in other formats than plain text, and of end-user agreements."""
 _MAIN_LICENCE = lazy_pattern(r"(?i)(?:^|/)(?:licen[cs]e|copying|copyright)(?:\.(?:txt|md|rst))?$")
 _IMAGE = lazy_pattern(r"(?i)\.(?:png|jpe?g|gif|ico|webp)$")
 _DOCS_LICENCE = lazy_pattern(r"(?i)(?:^|[-_./])doc(?:s|umentation)?(?:[-_.][^/]*)?$")
@@ -60,14 +60,12 @@ def _list_names(expression: str) -> list[str]:
     return sorted(set(re.findall(r"[^\s()]+", expression)) - {"AND", "OR"})
 
 
-def find_file_licence(text: str, inherited: str, version: int = 2) -> str:
+def find_file_licence(text: str, inherited: str) -> str:
     """Return the SPDX expression of a file's licence, given the licence ``inherited`` from its folder.
 
-    The result is empty if nothing names a licence. ``version`` is the reader's ``licence_version``.
+    The result is empty if nothing names a licence.
     """
     licence = licences.find_stated_licence(text, inherited)
-    if version == 1:
-        return licence
 
     # Add the licences whose texts or notices the header comments quote.
     comments = [text[start:end] for start, end in find_legal_comments(text)]
@@ -104,10 +102,9 @@ def find_deciding_file(path: str, licence: str, terms: FolderTerms) -> str:
     return terms.source if licence == terms.licence or is_barred_by_folder else path
 
 
-def bears_on_licence(path: str, version: int = 2) -> bool:
+def bears_on_licence(path: str) -> bool:
     """Return whether a file may affect a folder's licence, so that ``FolderLicences`` needs its text."""
-    is_read_since_version_2 = version > 1 and bool(_README.search(path) or _OTHER_LICENCE_FILE.search(path))
-    return is_read_since_version_2 or licences.states_licence(path)
+    return bool(_README.search(path) or _OTHER_LICENCE_FILE.search(path)) or licences.states_licence(path)
 
 
 class FolderLicences:
@@ -117,7 +114,7 @@ class FolderLicences:
     that are binary, and so could not be read.
     """
 
-    def __init__(self, files: Mapping[str, str], version: int = 2, unread: Collection[str] = ()) -> None:
+    def __init__(self, files: Mapping[str, str], unread: Collection[str] = ()) -> None:
         by_folder: dict[str, dict[str, str]] = {}
         for path, text in files.items():
             # Under the REUSE specification, a LICENSES folder holds the licences of its parent.
@@ -126,10 +123,7 @@ class FolderLicences:
         self._terms: dict[str, FolderTerms] = {}
         for folder, folder_files in sorted(by_folder.items()):  # a folder comes before those below it
             parent_terms = self._find_above(folder)
-            if version == 1:
-                self._terms[folder] = licence_version1.read_terms(folder_files, parent_terms)
-            else:
-                self._terms[folder] = _read_terms(folder_files, parent_terms, unread)
+            self._terms[folder] = _read_terms(folder_files, parent_terms, unread)
 
     def find(self, path: str) -> FolderTerms:
         """Return the licence terms that a file inherits from its nearest folder that has any."""

@@ -117,20 +117,19 @@ def _build_documents(
     key_by_path = {key.removeprefix(top_folder): key for key in keys}
     # The repository is named by the path of its remote, or else by its folder or archive.
     name = repository.url.split("/", 3)[-1] or printable(ARCHIVE.sub("", source.piece.name))
-    version = source.config.licence_version
 
     def read_text(path: str) -> str:
         return spool.read(key_by_path[path]).decode()
 
     # Collect the files that determine licences. Each key is the path at which the file takes effect, which
     # for a wheel differs from its real path.
-    real_paths = {path: path for path in key_by_path if bears_on_licence(path, version)}
+    real_paths = {path: path for path in key_by_path if bears_on_licence(path)}
     real_paths |= find_licence_files(posixpath.basename(source.piece.name), key_by_path)
     licence_texts = {path: read_text(real_path) for path, real_path in real_paths.items()}
     unread_paths = {
         path for path, real_path in real_paths.items() if excluded[key_by_path[real_path]] not in ("", "link")
     }
-    licences = FolderLicences(licence_texts, version, unread_paths)
+    licences = FolderLicences(licence_texts, unread_paths)
 
     attribute_paths = [path for path in key_by_path if posixpath.basename(path) == ".gitattributes"]
     attributes = LinguistAttributes({path: read_text(path) for path in attribute_paths})
@@ -153,11 +152,10 @@ def _build_documents(
             file_index=source.piece.file_index,
             position=position,
         )
-        describe_file(document, path, terms.licence, version)
+        describe_file(document, path, terms.licence)
         licence = document.metadata["licence"]
-        if version > 1:
-            deciding_path = find_deciding_file(path, licence, terms)
-            document.metadata["licence_file"] = real_paths.get(deciding_path, deciding_path)
+        deciding_path = find_deciding_file(path, licence, terms)
+        document.metadata["licence_file"] = real_paths.get(deciding_path, deciding_path)
         # The repository's own .gitattributes take precedence over this guess.
         if "is_vendored" not in linguist_flags and terms.is_foreign_file(document.text, licence):
             document.metadata["is_vendored"] = True

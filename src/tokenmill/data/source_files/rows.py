@@ -98,8 +98,8 @@ def _describe_row(document: Document, source: ReadContext) -> None:
         metadata["excluded"] = "too_large"
     metadata["path"] = path or document.id
     stated = read_licences(document) or read_licences(document, "gha_license_id")
-    describe_file(document, metadata["path"], join_licences(stated), source.config.licence_version)
-    if repository and source.config.licence_version > 1:
+    describe_file(document, metadata["path"], join_licences(stated))
+    if repository:
         metadata["licence_file"] = ROW_AS_SOURCE
 
 

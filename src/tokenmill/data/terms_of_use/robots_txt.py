@@ -9,26 +9,29 @@ neither wildcards nor the longest-match rule.
 import re
 import string
 from collections.abc import Collection, Sequence
-from typing import Literal
 from urllib.parse import urlsplit
 
 from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
-FIRST_CRAWLERS = (
+AI_CRAWLERS = (
     *("ai2bot", "ai2bot-dolma", "anthropic-ai", "applebot-extended", "bytespider", "ccbot", "claudebot"),
-    *("cohere-ai", "cohere-training-data-crawler", "diffbot", "facebookbot", "google-extended", "gptbot"),
-    *("meta-externalagent", "omgili", "omgilibot", "pangubot", "webzio-extended"),
+    *(
+        "cohere-ai",
+        "cohere-training-data-crawler",
+        "deepseekbot",
+        "diffbot",
+        "facebookbot",
+        "google-extended",
+    ),
+    *("gptbot", "meta-externalagent", "omgili", "omgilibot", "pangubot", "tiktokspider"),
+    *("timpibot", "webzio-extended"),
 )
-"""The crawlers in version 1 of the list, which editions 1 to 3 use."""
-AI_CRAWLERS = tuple(sorted((*FIRST_CRAWLERS, "deepseekbot", "tiktokspider", "timpibot")))
 """The user agents that sites name to refuse model training. Crawlers for AI search are left out.
 
 The source is the list at github.com/ai-robots-txt/ai.robots.txt. This list is part of job identities, so
 adding a crawler needs a new version.
 """
-Version = Literal[1, 2]
-CRAWLERS_BY_VERSION = {1: FIRST_CRAWLERS, 2: AI_CRAWLERS}
 MAX_BYTES = 512 * 1024
 """Number of bytes of a file that are parsed. Section 2.5 of the RFC asks for at least 500 KiB."""
 PATH = "/robots.txt"
@@ -36,17 +39,14 @@ Rule = tuple[str, bool]
 """A path pattern, and whether the rule allows (True) or disallows it."""
 Group = tuple[Sequence[str], Sequence[Rule]]
 """Some crawlers and their rules, in order of precedence. ``*`` covers the crawlers of no other group."""
-_LINES = {
-    1: lazy_pattern(rb"\n[ \t]*+(user[- ]?agent|allow|disallow)[ \t]*+:([^\n#]*)", re.IGNORECASE),
-    2: lazy_pattern(
-        rb"\n[ \t]*+(user[- ]?agent|allow|diss?all?ow|diasllow|disallaw)"
-        rb"(?:[ \t]*+:|[ \t]++(?=[^\s#]++[ \t]*+(?![^\n#])))([^\n#]*)",
-        re.IGNORECASE,
-    ),
-}
-"""The pattern of a robots.txt line, by version.
+_LINE = lazy_pattern(
+    rb"\n[ \t]*+(user[- ]?agent|allow|diss?all?ow|diasllow|disallaw)"
+    rb"(?:[ \t]*+:|[ \t]++(?=[^\s#]++[ \t]*+(?![^\n#])))([^\n#]*)",
+    re.IGNORECASE,
+)
+"""The pattern of a robots.txt line.
 
-Like Google's parser and protego, version 2 accepts common typos, and a missing colon before a one-word value.
+Like Google's parser and protego, it accepts common typos, and a missing colon before a one-word value.
 """
 _TOKEN = lazy_pattern(rb"[\w-]+|\*(?!\S)")
 """Matches the product token at the start of a user-agent value, or a lone "*"."""
@@ -56,8 +56,8 @@ _UNRESERVED = frozenset((string.ascii_letters + string.digits + "-._~").encode()
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def list_crawlers(version: Version, more: Sequence[str], where: str = "more_crawlers") -> tuple[str, ...]:
-    """Return the crawlers of a version of the list plus those in ``more``, in lower case.
+def list_crawlers(more: Sequence[str], where: str = "more_crawlers") -> tuple[str, ...]:
+    """Return the crawlers of the built-in list plus those in ``more``, in lower case.
 
     Raises:
         ConfigError: a name is not a valid user agent token, and so could never match.
@@ -71,10 +71,10 @@ def list_crawlers(version: Version, more: Sequence[str], where: str = "more_craw
                 got=repr(name),
                 fix="shorten the name to its leading valid characters, such as Amazonbot for Amazonbot/0.1",
             )
-    return tuple(dict.fromkeys((*CRAWLERS_BY_VERSION[version], *map(str.lower, more))))
+    return tuple(dict.fromkeys((*AI_CRAWLERS, *map(str.lower, more))))
 
 
-def parse_robots(body: bytes, crawlers: Sequence[str] = AI_CRAWLERS, version: Version = 2) -> list[Group]:
+def parse_robots(body: bytes, crawlers: Sequence[str] = AI_CRAWLERS) -> list[Group]:
     r"""Return the groups of rules that apply to AI crawlers, or [] if everything is allowed.
 
     >>> parse_robots(b"User-agent: GPTBot\nDisallow: /\nAllow: /free\n\nUser-agent: other\nDisallow: /a")
@@ -82,7 +82,7 @@ def parse_robots(body: bytes, crawlers: Sequence[str] = AI_CRAWLERS, version: Ve
     """
     # Crawlers with the same rules share one group.
     agents_by_rules: dict[frozenset[Rule], list[str]] = {}
-    for agent, rules in sorted(_read_rules(body, {*crawlers, "*"}, version).items()):
+    for agent, rules in sorted(_read_rules(body, {*crawlers, "*"}).items()):
         agents_by_rules.setdefault(frozenset(rules), []).append(agent)
     if all(allows for rules in agents_by_rules for _, allows in rules):
         return []
@@ -95,7 +95,7 @@ def _rank_rule(rule: Rule) -> tuple[int, bool, str]:
     return -len(pattern), not allows, pattern
 
 
-def _read_rules(body: bytes, agents: Collection[str], version: Version) -> dict[str, set[Rule]]:
+def _read_rules(body: bytes, agents: Collection[str]) -> dict[str, set[Rule]]:
     """Return the rules for each of ``agents`` that the file names, merging its groups (section 2.2.1)."""
     if body.startswith((b"\xff\xfe", b"\xfe\xff")):  # the byte order marks of UTF-16
         body = body.decode("utf-16", "replace").encode()
@@ -106,7 +106,7 @@ def _read_rules(body: bytes, agents: Collection[str], version: Version) -> dict[
     rules_by_agent: dict[str, set[Rule]] = {}
     current_group: dict[str, set[Rule]] = {}  # the entries of ``rules_by_agent`` that the next rule joins
     follows_rule = False
-    for key, value in _LINES[version].findall(text):
+    for key, value in _LINE.findall(text):
         # The key may be misspelt, so its first letter decides: user-agent, allow or disallow.
         is_agent = key[:1] in b"uU"
         if is_agent:

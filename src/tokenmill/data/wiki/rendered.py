@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from tokenmill.base.extras import optional
-from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast.block_text import block_texts
 from tokenmill.data.extraction.fast.layout import write_text
 from tokenmill.data.extraction.fast.names import tag_number
@@ -73,7 +72,7 @@ def _is_unwanted(element: Any, classes: str) -> bool:
 
 def _write_blocks(html: str) -> str:
     """Return the text of the cleaned HTML, without appendices and empty sections."""
-    page = scan(html, NEWEST_VERSION)
+    page = scan(html)
     if not len(page.blocks):
         return ""
     texts = block_texts(page, np.arange(len(page.blocks)))

@@ -430,14 +430,6 @@ def judge(
     return grades
 
 
-def program_of(problem: Problem, written: str) -> str:
-    """Return the query, the generation and then the tests in ``answers[0]``, as in HumanEval.
-
-    Deprecated: use ``tokenmill.evaluation.grading.answers.judge``.
-    """
-    return f"{problem.query}{written}\n{problem.answers[0]}"
-
-
 def _run_programs(
     pairs: Sequence[tuple[Problem, str]], sandbox: Sandbox | None, is_chat: bool
 ) -> list[ProgramResult | None]:

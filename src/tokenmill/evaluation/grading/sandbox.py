@@ -51,7 +51,7 @@ from tokenmill.evaluation.grading import confinement
 
 Outcome = Literal["passed", "failed", "timeout", "memory", "refused"]
 Isolation = Literal["namespaces", "landlock", "landlock-only", "seccomp", "limits"]
-IsolationChoice = Literal["best", "confined", Isolation]
+IsolationChoice = Literal["confined", Isolation]
 
 _CONFINING: tuple[Isolation, ...] = ("namespaces", "landlock")
 """The isolations that close outside files, the network and outside processes, strongest first."""
@@ -90,11 +90,11 @@ class SandboxConfig:
 
     allow: bool = False
     """Permission to run model-generated programs on this machine."""
-    isolation: IsolationChoice = "best"
+    isolation: IsolationChoice = "confined"
     """The kernel isolation under which programs run.
 
-    ``best`` and ``confined`` take the strongest that the node supports, and refuse to run if it would leave
-    files or the network open. Any other value selects exactly that isolation.
+    ``confined`` takes the strongest that the node supports, and refuses to run if it would leave files or the
+    network open. Any other value selects exactly that isolation.
     """
     cpu_seconds: int = 5
     """CPU time limit of a program. Unlike wall time, it does not depend on the machine's load."""
@@ -220,7 +220,7 @@ class Sandbox:
     def _run_all(self, programs: Sequence[str]) -> list[ProgramResult]:
         """Run the programs in parallel under the configured isolation, which is chosen first if needed."""
         requested = self._config.isolation
-        if requested == "best" or requested == "confined":  # noqa: PLR1714 - narrows the type
+        if requested == "confined":
             trial = self._choose()
             if trial.outcome == "refused":
                 return [trial] * len(programs)
@@ -239,7 +239,7 @@ class Sandbox:
         key = (sys.executable, requested)
         # With the default limits, the choice depends on the node alone.
         trial_sandbox = Sandbox(SandboxConfig(allow=True, environment=self._config.environment))
-        candidates: Sequence[Any] = _CONFINING if requested in ("best", "confined") else (requested,)
+        candidates: Sequence[Any] = _CONFINING if requested == "confined" else (requested,)
         reasons = []
         with _lock:
             if key in _chosen:

@@ -22,7 +22,7 @@ def main() -> None:
     isolation.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--isolation", choices=get_args(IsolationChoice), default="best")
+    parser.add_argument("--isolation", choices=get_args(IsolationChoice), default="confined")
     wrapper_args, lm_eval_args = parser.parse_known_args()
     sys.argv[1:] = lm_eval_args
     sandbox = SandboxConfig(allow="--confirm_run_unsafe_code" in sys.argv, isolation=wrapper_args.isolation)

@@ -93,7 +93,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "", "Selective recomputation.", "training:parallel.recompute", on="selective", off="none"
     ),
     "use-distributed-optimizer": StandardOption(
-        "", "Shard the optimizer's state (ZeRO-1).", "training:parallel.shard_optimizer"
+        "", "Shard the optimizer's state (ZeRO-1).", "training:parallel.sharding", on="auto", off="none"
     ),
     "epsilon": StandardOption("RANGE", "Clipping range of the policy ratio.", "training:clip", "cliprange"),
     "epsilon-high": StandardOption(

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from tokenmill import storage
 from tokenmill.errors import FormatError, InputError, StorageError, VersionError
+from tokenmill.migrations.options import upgrade_options
 
 FORMAT_VERSION = 2
 IN_PLACE_VERSION = 3
@@ -268,6 +269,8 @@ def read_index(url: str) -> dict[str, Any]:
 def state_of(index: Mapping[str, Any]) -> State:
     """Extract a checkpoint's metadata from its parsed index."""
     state = State(**{key: index[key] for key in ("step", "consumed_tokens", "model", "extra")})
+    if "config" in state.extra:
+        state = replace(state, extra={**state.extra, "config": upgrade_options(state.extra["config"])})
     # Some jobs of earlier releases copy a checkpoint's ``extra``, but not its carried tensors.
     return replace(state, extra=drop_unfounded_record(state.extra, index.get("tensors", ())))
 

@@ -14,6 +14,7 @@ from typing import Literal, Self
 from tokenmill import storage
 from tokenmill.config.values import Place, build
 from tokenmill.executors.planning.estimate import EstimateRequest
+from tokenmill.migrations.options import upgrade_options
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.training.mixing.answers import AnswerWindows, read_answers
@@ -51,7 +52,7 @@ def run(config: SwarmConfig, task: Task) -> None:
     url = task.inputs("design")[0].url
     resources = task.job.resources
     design = storage.read_json(url)
-    training = build(TrainerConfig, design["training"], Place(url))
+    training = build(TrainerConfig, upgrade_options(design["training"]), Place(url))
     training = replace(training, device=config.device, num_threads=resources.cpus)
 
     # The design lists the target texts before the benchmarks, which is the order of a trial's losses.

@@ -106,7 +106,7 @@ def _choices(layout: TrainingLayout) -> list[ParallelConfig]:
     choices = [asked]
     for sharding, recompute in _CHOICES:
         parallel = asked
-        if asked.sharding == "auto" and asked.shard_optimizer and sharding != "optimizer":
+        if asked.sharding == "auto" and sharding != "optimizer":
             parallel = replace(parallel, sharding=sharding)
         if asked.recompute == "auto" and recompute != "none":
             parallel = replace(parallel, recompute=recompute)

@@ -252,12 +252,9 @@ def remedies(asked: TrainingLayout, hardware: Hardware, most_bytes: float) -> li
             )
 
     # More sharding of the model states.
-    if parallel.shard_optimizer:
-        stronger_shardings = _SHARDINGS[_SHARDINGS.index(parallel.sharding_kind) + 1 :]
-        for sharding in stronger_shardings:
-            add_candidate(f"parallel.sharding={sharding}", sharding=sharding)
-    else:
-        add_candidate("parallel.shard_optimizer=true", shard_optimizer=True)
+    stronger_shardings = _SHARDINGS[_SHARDINGS.index(parallel.sharding_kind) + 1 :]
+    for sharding in stronger_shardings:
+        add_candidate(f"parallel.sharding={sharding}", sharding=sharding)
     add_candidate("parallel.shard_group_size=0", shard_group_size=0)
 
     # Twice the ranks along one axis.

@@ -7,7 +7,7 @@ Further trees and a small neural network then score it again, knowing the first 
 
     reading     ``names``, ``markup``, ``page_tree``, ``scan``; ``formulas``, ``mathml``, ``attributes``
     judging     ``features``, ``page_features``, ``context``, ``trees``, ``network``, ``choice``
-    writing     ``block_text``, ``inline``, ``grid``, ``lists``, ``layout``; ``picking``, ``version_1``
+    writing     ``block_text``, ``inline``, ``grid``, ``lists``, ``layout``; ``picking``
 
 ``text`` connects these modules, and ``tools/train_extractor`` trains the models.
 
@@ -16,4 +16,4 @@ WSDM.
 """
 
 NEWEST_VERSION = 2
-"""The latest version. Version 1 does not detect hidden text, exponents, inline code or most formulas."""
+"""The version of the weights and rules, which is part of a job's identity."""

@@ -49,7 +49,7 @@ _MIN_LISTING = 100
 
 @compiled
 def choose_blocks(page: ScannedPage, scores: Floats, features: Floats) -> Flags:
-    """Return a mask of the blocks that version 2 of the extractor keeps."""
+    """Return a mask of the blocks that the extractor keeps."""
     is_kept = choose_by_score(scores, features)
     if page.types & _THREAD:  # a lost answer harms more than a kept signature
         for index in range(len(scores)):

@@ -1,4 +1,4 @@
-"""Context features for version 2's later models, computed from the first scores of all blocks.
+"""Context features for the later models, computed from the first scores of all blocks.
 
 Teasers are boilerplate next to an article, but are the text of a page that has nothing better. A short answer
 belongs to a thread if the long ones of its class do. A block's *chance* is its probability of being main

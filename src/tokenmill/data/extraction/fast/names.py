@@ -101,7 +101,7 @@ ROLES = {
     "item": "_item _tile _result listing _grid",
     "panel": "accordi tabpanel _tab_ _tabs_ collaps spoiler _faq expand toggle read_more readmore _details_",
 }
-"""Further groups of keywords in class names, which the models of version 2 use as features."""
+"""Further groups of keywords in class names, which the models use as features."""
 PAGE_TYPES = {
     "shared_as_article": "og_type_content_article content_article_property",
     "article_page": "type_article type_news_article type_blog_posting type_reportage type_recipe"

@@ -42,7 +42,7 @@ def network_inputs(features: Floats) -> Floats:
     one-hot tag and ending.
     """
     columns = range(features.shape[1])
-    presence_columns = np.array([*columns[GROUP_COLUMNS], *columns[SHARE_COLUMNS]])  # version 1 has no shares
+    presence_columns = np.array([*columns[GROUP_COLUMNS], *columns[SHARE_COLUMNS]])
     inputs = np.empty(
         (len(features), len(columns) + len(presence_columns) + _NUM_TAGS + NUM_ENDINGS), np.float32
     )

@@ -1,4 +1,4 @@
-"""The features that version 2 adds, to distinguish threads, listings and products from articles.
+"""The features that distinguish threads, listings and products from articles.
 
 A *record* is an element of several blocks with siblings of its kind: a post, a product's card, a teaser. A
 *role* is a group of keywords in class names (``names.ROLES``), and a *landmark* is a tag such as ``nav``.

@@ -56,8 +56,8 @@ TOP, NUM_ELEMENTS, NUM_BLOCKS, TEXT_BYTES, SKIPPED, PRE, TITLE_START, TITLE_END,
 TOP is the innermost open element. SKIPPED and PRE are the outermost open element of that kind, or 0. FORMULA
 is the offset of the last ``math`` element in the text.
 """
-VERSION, TYPES, NUM_FORMULAS, HAS_TEX_SCRIPTS, _HAS_UNSEEN, _NUM_FIELDS = range(9, 15)
-"""More indices: the extractor's version, the bits of ``PAGE_TYPES``, the used rows of ``formulas``."""
+TYPES, NUM_FORMULAS, HAS_TEX_SCRIPTS, _HAS_UNSEEN, _NUM_FIELDS = range(9, 14)
+"""More indices: the bits of ``PAGE_TYPES``, the used rows of ``formulas``."""
 _LINK = group_bits("link")
 _SPACE, _NEWLINE, _RETURN, _TAB = b" \n\r\t"
 _MAY_BEGIN_BLANK = np.array([byte in b"\xc2\xe3&" for byte in range(256)])
@@ -77,14 +77,13 @@ class PageTree(NamedTuple):
     state: npt.NDArray[np.int64]
 
 
-def new_tree(data: Data, version: int) -> PageTree:
+def new_tree(data: Data) -> PageTree:
     """Return an empty tree that is large enough for a page.
 
     The text buffer is as large as the page, since no tag writes more text than it has bytes.
     """
     capacity = count_tags(data) + 2
     state = np.zeros(_NUM_FIELDS, np.int64)
-    state[VERSION] = version
     return PageTree(
         elements=np.zeros(capacity, ELEMENT_TYPE),
         blocks=np.zeros(capacity, BLOCK_TYPE),
@@ -158,7 +157,7 @@ def end_block(tree: PageTree) -> None:
         _drop_unseen(tree)
     block = tree.blocks[state[NUM_BLOCKS]]
     end = state[TEXT_BYTES]
-    if state[VERSION] > 1 and not block["end"]:  # the block has only marks, and no text
+    if not block["end"]:  # the block has only marks, and no text
         end = block["start"]
     while end > block["start"] and tree.text[end - 1] in (_SPACE, _NEWLINE, _TAB):
         end -= 1
@@ -169,7 +168,7 @@ def end_block(tree: PageTree) -> None:
         block["link_bytes"] = min(block["link_bytes"], end - block["start"])
         state[NUM_BLOCKS] += 1
         tree.blocks[state[NUM_BLOCKS]]["start"] = end
-    elif state[VERSION] > 1:
+    else:
         block["end"] = 0
         block["indent"] = 0
         block["link_bytes"] = 0

@@ -18,7 +18,6 @@ from typing import NamedTuple
 import numpy as np
 
 from tokenmill.base.jit import compiled_inline, compiled_lean
-from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.extraction.fast import names as kinds
 from tokenmill.data.extraction.fast.formulas import write_formulas
 from tokenmill.data.extraction.fast.inline import CODE_MARK, FOOTNOTE_MARK, SUBSCRIPT_MARK, SUPERSCRIPT_MARK
@@ -64,7 +63,6 @@ from tokenmill.data.extraction.fast.page_tree import (
     TITLE_START,
     TOP,
     TYPES,
-    VERSION,
     PageTree,
     Records,
     add_byte,
@@ -117,19 +115,19 @@ class ScannedPage(NamedTuple):
     """The page types that the markup declares, as bits of ``PAGE_TYPES``."""
 
 
-def scan(html: str | bytes, version: int = NEWEST_VERSION) -> ScannedPage:
-    """Parse a page into elements and text blocks, as the given version of the extractor does.
+def scan(html: str | bytes) -> ScannedPage:
+    """Parse a page into elements and text blocks.
 
     If ``html`` is bytes, it must be valid UTF-8.
     """
     source = html if isinstance(html, bytes) else html.encode("utf-8", "replace")
-    data, tree = _build_tree(source, version)
+    data, tree = _build_tree(source)
     # Rewrite the formulas as TeX and parse again. Few pages have any, so the second pass costs little.
     if count := tree.state[NUM_FORMULAS]:
         tags = tree.formulas[:count].tolist()
         # A tag whose name starts with "s" is a script. The other candidates are `img` and `math` tags.
         has_scripts = any(source[start + 1] in b"sS" for start, _ in tags)
-        data, tree = _build_tree(write_formulas(source, tags), version, has_tex_scripts=has_scripts)
+        data, tree = _build_tree(write_formulas(source, tags), has_tex_scripts=has_scripts)
     state = tree.state
     return ScannedPage(
         tree.elements[: state[NUM_ELEMENTS]],
@@ -141,12 +139,9 @@ def scan(html: str | bytes, version: int = NEWEST_VERSION) -> ScannedPage:
     )
 
 
-scan.cache_clear = lambda: None  # type: ignore[attr-defined]  # kept because an earlier release had it
-
-
-def _build_tree(source: bytes, version: int, *, has_tex_scripts: bool = False) -> tuple[Data, PageTree]:
+def _build_tree(source: bytes, *, has_tex_scripts: bool = False) -> tuple[Data, PageTree]:
     data = np.frombuffer(source + PADDING, np.uint8)
-    tree = new_tree(data, version)
+    tree = new_tree(data)
     tree.state[HAS_TEX_SCRIPTS] = has_tex_scripts
     _scan(data, len(source), tree, names())
     return data, tree
@@ -197,7 +192,7 @@ def _start_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) 
         kind & (_RAW | _SKIPPED_KIND) or state[SKIPPED] or not tag
     )
     # Calls that pass the tree are costly, so most tags are ruled out here.
-    if state[VERSION] > 1 and (tag in (_META, _IMG, _SCRIPT) or key in _MATH_KEYS or groups & _PAGE_TYPES):
+    if tag in (_META, _IMG, _SCRIPT) or key in _MATH_KEYS or groups & _PAGE_TYPES:
         _record_types_and_formula(data, (start, name_end, place), (key, tag), groups, tree, names)
         if tag == _SCRIPT and not is_self_closing:
             end = skip_script(data, place, size)
@@ -222,7 +217,7 @@ def _start_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) 
     is_link = tag == _A and groups & _LINK
     block["num_links"] += bool(is_link)
     groups = (groups | word_groups(data, start, name_end, names)) & ~_LINK | (_LINK if is_link else 0)
-    groups = _correct_groups(data, place, size, tag, class_hash, groups) if state[VERSION] > 1 else groups
+    groups = _correct_groups(data, place, size, tag, class_hash, groups)
     if elements[state[TOP]]["depth"] >= MAX_DEPTH:
         _close(state[TOP], tree)
     _open(key, tag, kind, groups, class_hash, tree)
@@ -231,7 +226,7 @@ def _start_tag(data: Data, start: int, size: int, tree: PageTree, names: Names) 
     if not state[SKIPPED] and (kind & _SKIPPED_KIND or groups & _MODE_GROUPS or tag in _MODE_TAGS):
         _set_mode(data, place, size, tree)
     may_need_mark = groups & _MARK_GROUPS or tag == _CODE or key in (_SUP_KEY, _SUB_KEY)
-    if may_need_mark and not state[SKIPPED] and state[VERSION] > 1:
+    if may_need_mark and not state[SKIPPED]:
         _set_marks(start, tree)
     return place
 
@@ -321,7 +316,7 @@ def _open(key: int, tag: int, kind: int, groups: int, style: int, tree: PageTree
     element["style"] = (element["path"] * 131 + style + 1) & HASH_MASK
     element["cell"] = index if kind & _CELL else parent["cell"]
     element["item"] = index if tag == _LI else parent["item"]
-    element["num_unseen"] = min(parent["num_unseen"] + (state[VERSION] > 1 and groups & UNSEEN != 0), 255)
+    element["num_unseen"] = min(parent["num_unseen"] + (groups & UNSEEN != 0), 255)
     if kind & _CELL:
         element["column"] = parent["column"]
         parent["column"] += 1

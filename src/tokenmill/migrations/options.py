@@ -1,0 +1,59 @@
+"""Replace the options, values and block versions that tokenmill no longer has, in a stored config.
+
+The config of a job or a checkpoint lists every option of its sections, apart from those that were declared
+with ``added``. So a section is recognised by two of its keys, wherever it is nested. This also converts
+tokenmill's sections inside the config of a custom entry, and leaves that entry's own options alone.
+
+A block version that is gone becomes the newest one. Finished shards keep what the old version wrote.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+_NEWEST_VERSIONS = {
+    "extract": ("favour_precision", 2),
+    "pii": ("email_replacements", 4),
+    "robots_txt": ("index_files", 2),
+    "secrets": ("min_entropy", 3),
+}
+"""For each kind of block, an option that it always stores, and the version that replaces deleted ones."""
+_ROBOTS_ENTRIES = "tokenmill.data.consent.robots_jobs."
+
+
+def upgrade_job_options(definition: dict[str, Any]) -> dict[str, Any]:
+    """Return a job's definition with today's options."""
+    config = upgrade_options(definition["config"])
+    if definition["entry"].startswith(_ROBOTS_ENTRIES) and config.get("version", 1) == 1:
+        config["version"] = 2
+    return definition | {"config": config}
+
+
+def upgrade_options(value: Any) -> Any:
+    """Return a copy of a stored config, or of any value in it, with today's options.
+
+    >>> upgrade_options({"parallel": {"context_order": "zigzag", "shard_optimizer": False}})
+    {'parallel': {'context_order': 'zigzag', 'sharding': 'none'}}
+    """
+    if isinstance(value, list):
+        return [upgrade_options(item) for item in value]
+    if not isinstance(value, Mapping):
+        return value
+    section = {key: upgrade_options(inner) for key, inner in value.items()}
+    if "context_order" in section and not section.pop("shard_optimizer", True):
+        section["sharding"] = "none"
+    if "cpu_seconds" in section and section.get("isolation") == "best":
+        section["isolation"] = "confined"
+    if "digests" in section:  # a reader, which now has only one version of the licence rules
+        section.pop("licence_version", None)
+    return _upgrade_block(section)
+
+
+def _upgrade_block(section: dict[str, Any]) -> dict[str, Any]:
+    """Return a block with a version that still exists. Any other section is returned unchanged."""
+    for kind, (stored_option, newest) in _NEWEST_VERSIONS.items():
+        if section.get("kind") != kind or stored_option not in section:
+            continue
+        version = section.get("version", 1)  # version 1 was stored by leaving the option out
+        is_kept = kind == "pii" and version == 1
+        return section | {"version": version if is_kept else max(version, newest)}
+    return section
