@@ -44,8 +44,8 @@ def test_every_tool_is_in_programs_toml_and_every_check_runs_in_a_test_tier():
     assert {name for name in TOOLS if name.startswith(("check_", "compare/", "faults/"))} <= deciding
 
 
-def test_public_name_check_compares_against_the_latest_release():
-    assert RELEASES[-1].name in read_programs()["check_releases:names"].arguments.split()
+def test_release_check_of_the_ci_uses_the_latest_release():
+    assert RELEASES[-1].name in read_programs()["check_releases"].arguments.split()
 
 
 def test_the_readme_of_the_tools_lists_every_program():

@@ -8,7 +8,6 @@ import sys
 
 import pytest
 import yaml
-from tools.lib.manual_pages import GENERATED_NOTICE
 from tools.lib.program import ROOT
 from tools.lib.releases.history import RELEASES, explain_absence
 from tools.lib.releases.manual.commands import Page, adapt_command
@@ -19,9 +18,6 @@ from tools.lib.releases.manual.comparison import (
     compare_results,
     remove_corrected,
 )
-from tools.lib.releases.new_names import find_undocumented
-from tools.lib.releases.offers import compare_offers, describe_call, list_public_names
-from tools.lib.releases.outputs import find_differences
 
 import tokenmill
 
@@ -29,56 +25,6 @@ import tokenmill
 def test_citation_and_changelog_state_the_package_version():
     assert yaml.safe_load((ROOT / "CITATION.cff").read_text())["version"] == tokenmill.__version__
     assert (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1].split()[0] == tokenmill.__version__
-
-
-@pytest.mark.parametrize(
-    ("now", "fault"),
-    [
-        (lambda a, b=1, d=3, *, c=2: 0, ""),
-        (lambda *words, **options: 0, ""),
-        (lambda a, b=1: 0, "no longer takes c"),
-        (lambda a, b, *, c=2: 0, "now needs b"),
-        (lambda a, c=2, b=1: 0, "no longer takes b as argument 2"),
-        (lambda a, /, b=1, *, c=2: 0, "no longer takes a"),
-        (7, "can no longer be called"),
-    ],
-)
-def test_release_check_detects_signature_changes_that_break_old_calls(now, fault):
-    released = {"f": describe_call(lambda a, b=1, *, c=2: 0)}
-    assert "".join(compare_offers({"f": describe_call(now)}, released)["f"]) == fault
-
-
-def test_public_names_come_from_dunder_all_or_else_from_module_definitions():
-    body = "import os\n_Y = 1\nZ = 2\ndef f(): ...\n"
-    sources = {"tokenmill/a.py": body, "tokenmill/b.py": body + "__all__: list[str] = []"}
-    sources |= {"tokenmill/__init__.py": "__all__ = list(A)", "tokenmill/__init__.pyi": "__all__ = ['g']"}
-    assert list_public_names(sources) == {"tokenmill.a": ["Z", "f"], "tokenmill": ["g"]}
-
-
-def test_release_comparison_tolerates_only_rounding_and_added_keys():
-    right = {"rows": [1.0, "a"]}
-    assert not find_differences({"rows": [1.000001, "a"], "new": 1}, right, "")
-    for wrong in ({}, {"rows": [1.0]}, {"rows": [1.01, "a"]}, {"rows": [float("nan"), "a"]}):
-        assert find_differences(wrong, right, "")
-
-
-@pytest.mark.parametrize(
-    ("page", "text", "is_named"),
-    [
-        ("reference/api.md", "| `tokenmill.run_folder.reporting.units` | `new` |", True),
-        ("reference/api.md", "```python\ntokenmill.html.units.new()\n```", True),
-        ("reference/api.md", "`tokenmill.run_folder.reporting.units` is new, and has `newer`", False),
-        ("reference/api.md", "`new` of `tokenmill.run_folder.reporting`", False),
-        ("reference/blocks.md", f"`tokenmill.run_folder.reporting.units.new`\n\n{GENERATED_NOTICE}\n", False),
-    ],
-)
-def test_new_public_name_must_be_documented_but_moved_name_need_not(tmp_path, page, text, is_named):
-    (tmp_path / "src/tokenmill/html").mkdir(parents=True)
-    (tmp_path / "src/tokenmill/run_folder/reporting/units.py").write_text("__all__ = ['old', 'new']")
-    (tmp_path / "docs/reference").mkdir(parents=True)
-    (tmp_path / "docs" / page).write_text(text)
-    found = find_undocumented(tmp_path, {"tokenmill/executors/units.py": "__all__ = ['old']"})
-    assert found == ([] if is_named else ["tokenmill.run_folder.reporting.units.new"])
 
 
 def make_result(value, code=0):
@@ -119,7 +65,7 @@ def test_failed_and_skipped_commands_do_not_count_toward_release_check_coverage(
 
 def test_declared_correction_excuses_only_its_own_command_and_difference():
     faults = {"status": ["a is lost", "b is lost"], "report": ["a is lost"]}
-    correction = Correction(releases=("0.5",), command="status", difference="a is lost", reason="")
+    correction = Correction(command="status", difference="a is lost", reason="")
     assert remove_corrected(faults, correction) == 1
     assert faults == {"status": ["b is lost"], "report": ["a is lost"]}
 
@@ -150,8 +96,8 @@ def check(clone, *words):
 @pytest.mark.slow
 def test_release_check_passes_in_unmodified_clone(tmp_path):
     clone = make_clone(tmp_path, "--shared", ROOT)
-    code, output = check(clone, "--releases", "0.4", "--only", "documents", "frozen-update")
-    assert (code, output.count("ok  0.4")) == (0, 2), output
+    code, output = check(clone, "--releases", "0.4", "--only", "documents")
+    assert (code, output.count("ok  0.4")) == (0, 1), output
 
 
 def plant(clone, name, old, new):
@@ -160,29 +106,13 @@ def plant(clone, name, old, new):
     path.write_text(path.read_text().replace(old, new))
 
 
-BREAKS = {
-    "name": ("0.1", "offers", "moved.txt", "cli.keeping:gc cli.gc:gc\n", "", "cli.keeping.gc: is gone"),
-    "format": (
-        "0.1",
-        "documents",
-        "run_folder/job_records.py",
-        "(1, FORMAT)",
-        "(FORMAT,)",
-        "another version",
-    ),
-    "frozen": ("0.4", "frozen-update", "run_folder/files/versions.py", '"0.1.0"', '"0"', "NOT 0.4"),
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", BREAKS)
-def test_release_check_detects_planted_compatibility_break(tmp_path, kind):
-    release, only, name, old, new, expected = BREAKS[kind]
+def test_release_check_detects_job_folders_that_no_longer_open(tmp_path):
     clone = make_clone(tmp_path, "--shared", ROOT)
-    plant(clone, name, old, new)
-    code, output = check(clone, "--releases", release, "--only", only)
+    plant(clone, "run_folder/job_records.py", "(1, FORMAT)", "(FORMAT,)")
+    code, output = check(clone, "--releases", "0.1", "--only", "documents")
     assert code == 1, output
-    assert expected in output
+    assert "another version" in output
 
 
 @pytest.mark.slow
@@ -203,7 +133,7 @@ def test_release_check_detects_changed_exit_code_and_renamed_json_keys(tmp_path)
 @pytest.mark.slow
 def test_release_check_reports_skipped_releases_in_clone_without_history(tmp_path):
     clone = make_clone(tmp_path, "--depth=1", ROOT.as_uri())
-    code, output = check(clone, "--only", "offers")
+    code, output = check(clone, "--only", "documents")
     assert (code, output.count("git fetch --unshallow")) == (3, len(RELEASES)), output
     shutil.rmtree(clone / ".git")
     code, output = check(clone)

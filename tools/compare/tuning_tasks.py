@@ -2,8 +2,7 @@
 
     conda install -c conda-forge llama.cpp
     conda create -p ../ollama -c conda-forge ollama      # its bin goes into PATH; beside llama.cpp it crashes
-    git worktree add ../earlier 934c058
-    python -m tools.compare.tuning_tasks --earlier ../earlier      # 25 minutes on two idle cores
+    python -m tools.compare.tuning_tasks
 
 tutorial   docs/guide/first-fine-tuning.md on 300 made-up rows, saved as Excel does; exact match, also
            in Ollama
@@ -12,12 +11,10 @@ shuffled   the same rows with shuffled answers
 few        30 epochs on 30 rows
 stop       Ctrl-C, chat and export; then more rows in the workbook, which need --use-new-inputs
 disk       the five runs' copies of the base model, and gc
-speed      sft with its defaults beside that of an earlier release; needs --earlier and an idle machine
 
 A command that fails ends the program, unless its error names an option that mends it.
 """
 
-import argparse
 import csv
 import json
 import os
@@ -28,7 +25,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -47,7 +43,6 @@ from tools.lib.program import (
     new_parser,
     new_row,
     report,
-    timed_row,
     work_folder,
 )
 from tools.lib.runs import print_versions, run_cli, try_cli, wait_until
@@ -59,7 +54,6 @@ RUN = "runs/support"
 TRAIN, TEST = make_pairs(300, 60)
 MIN_GAIN = 50
 """Of exact match, in points. Guessing among the four answers gains 25."""
-MIN_SPEED = 1.5
 HEADER = ("question", "answer")
 LEARNED = "The gain is more than format"
 _READ_BACK = """
@@ -113,9 +107,8 @@ def measure_bytes(folder: Path, pattern: str = "**/*") -> int:
 class Tasks:
     """The tasks, which share a working folder and its runs; each yields its rows."""
 
-    def __init__(self, work: Path, options: argparse.Namespace) -> None:
+    def __init__(self, work: Path) -> None:
         self._work = work
-        self._earlier = options.earlier
 
     def _run(self, *words: str, **options: Any) -> str:
         """Run a command and show its output, which is returned on one line."""
@@ -243,26 +236,6 @@ class Tasks:
         count = tuning["num_rows"] + tuning.get("heldout", {}).get("num_rows", 0)
         yield new_row("rows of the training after an edit", count, "rows", at_least=40, at_most=40)
 
-    def _time_sft(self, checkout: Path, run: str, num_rows: int) -> float:
-        """Return the seconds of a default fine-tuning with the code of a checkout."""
-        lines = (json.dumps({"prompt": prompt, "completion": answer}) for prompt, answer in TRAIN[:num_rows])
-        (self._work / "conversations.jsonl").write_text("\n".join(lines))
-        shutil.rmtree(self._work / run, ignore_errors=True)
-        settings = os.environ | {"PYTHONPATH": str(checkout.resolve() / "src")}
-        # The earlier release has no flags of recipes.
-        inputs = ["--set", f"inputs.model={MODEL}", "--set", "inputs.conversations=conversations.jsonl"]
-        start = time.perf_counter()
-        self._run("run", "sft", *inputs, "--run-dir", run, env=settings)
-        return time.perf_counter() - start
-
-    def speed(self) -> Iterator[Row]:
-        """The whole command, with a verdict that the earlier release lacks; on 12 rows that cost prevails."""
-        for num_rows, limits in ((12, {}), (100, {"at_least": MIN_SPEED})):
-            ours = self._time_sft(ROOT, f"timed/ours-{num_rows}/sft", num_rows)
-            peer = self._time_sft(self._earlier, f"timed/earlier-{num_rows}/sft", num_rows)
-            fields = {"peer": round(peer, 1), "ratio": round(peer / ours, 2), **limits}
-            yield timed_row(f"the default sft on {num_rows} rows", ours, "s", 1, **fields)
-
     def disk(self) -> Iterator[Row]:
         """Runs share their base model, and gc frees it."""
         write_csv(self._work / "brief.csv", TRAIN[:4])
@@ -284,7 +257,7 @@ class Tasks:
 
 TASKS: dict[str, Callable[[Tasks], Iterator[Row]]] = {
     task.__name__: task
-    for task in (Tasks.tutorial, Tasks.hub, Tasks.shuffled, Tasks.few, Tasks.stop, Tasks.disk, Tasks.speed)
+    for task in (Tasks.tutorial, Tasks.hub, Tasks.shuffled, Tasks.few, Tasks.stop, Tasks.disk)
 }
 
 
@@ -292,21 +265,18 @@ def main() -> int:
     """Do the tasks, print a line for each check and one JSON object."""
     parser = new_parser(__doc__)
     parser.add_argument("--only", nargs="+", choices=list(TASKS), help="hub and disk need the earlier ones")
-    parser.add_argument("--earlier", type=Path, metavar="CHECKOUT", help="of the release for speed")
     parser.add_argument(
         "--work", type=Path, metavar="FOLDER", help="keeps the runs; a later call goes on there"
     )
     options = parser.parse_args()
     names = options.only or list(TASKS)
-    if "speed" in names and not options.earlier:
-        parser.error("speed needs --earlier CHECKOUT; or name the other tasks after --only")
     if "tutorial" in names:
         require_programs(parser)
     exit_on_sigterm()
     print_versions()
     with work_folder(options.work) as work:
         write_csv(work / "test.csv", TEST)
-        tasks = Tasks(work, options)
+        tasks = Tasks(work)
         rows = [row for name in names for row in TASKS[name](tasks)]
     return report("compare_tuning_tasks", rows, table=True)
 

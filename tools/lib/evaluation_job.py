@@ -4,7 +4,6 @@ GGUF file ──▶ checkpoint of ours, Hugging Face folder, tokenizer.json
 rows of benchmarks ──suite──▶ prepared items, which both sides read
 """
 
-import dataclasses
 import json
 import os
 import subprocess
@@ -35,9 +34,7 @@ def write_model(path: Path, folder: Path) -> dict[str, Any]:
     source = GgufModel(str(path))
     weights = dict(source.tensors())
     boxes = {f"model.{name}": Box.whole(value) for name, value in weights.items()}
-    # without defaults, so that an earlier release, which lacks the newer options, reads it too
-    defaults = {field.name: field.default for field in dataclasses.fields(source.config)}
-    options = {name: value for name, value in vars(source.config).items() if value != defaults.get(name)}
+    options = dict(vars(source.config))
     state = State(step=0, consumed_tokens=0, model=options, extra={})
     checkpoint, model = folder / "checkpoint", folder / "model"
     write_index(str(checkpoint), state, [write_shard(str(checkpoint), 0, boxes)])

@@ -59,9 +59,6 @@ def list_guide(root: Path) -> list[Path]:
     """Return the pages of a checkout's guide, in the order of the navigation."""
     navigation = tomllib.loads((root / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
     names = re.findall(r"guide/[\w-]+\.md", str(navigation))
-    if not names:  # release 0.5 has all pages in one folder
-        sections = [section for section in navigation if section.keys() & {"Tutorials", "How-to guides"}]
-        names = re.findall(r"[\w-]+\.md", str(sections))
     return [root / "docs" / name for name in names]
 
 

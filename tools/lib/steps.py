@@ -13,7 +13,7 @@ from pathlib import Path
 from tools.lib.program import CLUSTER, ROOT, TOOLS
 
 JOBS = {
-    "lint": "format, lint, layers, style, rule tests and released names",
+    "lint": "format, lint, layers, style and rule tests",
     "quick": "quick tests of every package, and one run from WARC files to generated text",
     "types": "mypy",
     "readme": "the README's quickstart, and the three commands with which it ends",

@@ -1,4 +1,4 @@
-"""Compare whole commands with plain scripts, Daft, datatrove, nanoGPT and release 0.6.0.
+"""Compare whole commands with plain scripts, Daft, datatrove and nanoGPT.
 
     python -m tools.bench.commands DATA --peer VENV/bin/python --datatrove VENV/bin/python --nanogpt CHECKOUT
     python -m tools.bench.commands DATA --peer VENV/bin/python --only tokens dedup --formats jsonl --rounds 1
@@ -36,12 +36,10 @@ from tools.lib.program import (
     timed_row,
     work_folder,
 )
-from tools.lib.releases.history import RELEASES, unpack
-from tools.lib.runs import PROCESSES, identical_row, manifest_checksums, print_versions
+from tools.lib.runs import PROCESSES, print_versions
 from tools.lib.shakespeare import split
 
 Command = Sequence[object]
-RELEASE = next(release for release in RELEASES if release.name == "0.6")
 LIMITS = {("tokens", "long"): 2.5, ("tokens", "short"): 3, ("dedup", "long"): 1.1, ("dedup", "short"): 2.8}
 MARGINAL_LIMITS_AND_AIMS = {
     ("tokens", "long"): (1.3, 1),
@@ -68,15 +66,15 @@ class Bench:
             return
         self.tokenizer = shutil.copy(hf_hub_download("openai-community/gpt2", "tokenizer.json"), work)
         self.language_model = options.data.resolve() / "lid/lid.176.ftz"
-        if not (work / "release").exists():
+        if not (work / "inputs-written").exists():
             write_texts(options.data, work)
             write_crawl(options.data, work)
-            unpack(ROOT, RELEASE, work / "release")
+            (work / "inputs-written").touch()
         write_three_rows(work)
 
-    def tokenmill(self, *words: object, is_release: bool = False) -> Command:
-        """Return a command of this checkout, or of the release."""
-        source = self.work / "release/src" if is_release else ROOT / "src"
+    def tokenmill(self, *words: object) -> Command:
+        """Return a command of this checkout."""
+        source = ROOT / "src"
         return ["env", f"PYTHONPATH={source}", sys.executable, "-m", "tokenmill.cli", *words]
 
     def own(
@@ -85,7 +83,6 @@ class Bench:
         files: str,
         verb: str = "run",
         *,
-        is_release: bool = False,
         executor: Sequence[str] = PROCESSES,
     ) -> Command:
         """Return the command of a recipe for the files that match a pattern."""
@@ -96,7 +93,7 @@ class Bench:
             flags += ["--tokenizer", self.tokenizer]
         if recipe == "web":
             flags.append(f"--set=inputs.language_model={self.language_model}")
-        return self.tokenmill(verb, recipe, *flags, is_release=is_release)
+        return self.tokenmill(verb, recipe, *flags)
 
     def plain(self, recipe: str, files: str) -> Command:
         """Return the command of a recipe's baseline."""
@@ -142,30 +139,11 @@ def time_row(work: str, seconds: float, peer: float, limit: float) -> Row:
     return timed_row(work, seconds, "CPU seconds", 1, peer=round(peer, 1), ratio=ratio, at_most=limit)
 
 
-def compare_with_release(bench: Bench, recipe: str, files: str) -> Row:
-    """Return whether the release writes the same token shards or clusters. This also warms the caches."""
-    job = "tokens"
-    flags = []
-    if recipe == "dedup":
-        job = "clusters"
-        # Without a priority the first of equal rows survives, where the release went by their hashes.
-        flags = ["--set=jobs.signatures.config.priority.by=length"]
-    checksums = []
-    for is_release in (False, True):
-        # The release has only 64-bit hash functions, and no option for their width.
-        width = ["--set=jobs.signatures.config.hash_bits=64"] if recipe == "dedup" and not is_release else []
-        bench.measure([*bench.own(recipe, files, is_release=is_release), *flags, *width])
-        checksums.append(manifest_checksums(bench.out, job))
-    return identical_row(f"{recipe}, {files}, against {RELEASE.name}", *checksums)
-
-
 def compare_on_texts(bench: Bench, recipe: str) -> Iterator[Row]:
     """Yield the rows of `tokens` or `dedup`."""
     for ending in bench.options.formats:  # warm the caches of both sides
         bench.measure(bench.plain(recipe, f"three.{ending}"))
         bench.measure(bench.own(recipe, f"three.{ending}"))
-    if not bench.options.marginal:
-        yield compare_with_release(bench, recipe, "short-0.jsonl")
     for size in bench.options.sizes:
         for ending in bench.options.formats:
             yield from compare_on_files(bench, recipe, size, ending)
@@ -207,7 +185,7 @@ def compare_on_files(bench: Bench, recipe: str, size: str, ending: str) -> Itera
 def compare_web(bench: Bench) -> Iterator[Row]:
     """Yield the rows of `web`. A further GB costs the difference of two sizes, smaller ones for datatrove."""
     tenth, fifth, whole = (f"crawl-{numbers}.warc.gz" for numbers in ("0", "[01]", "*"))
-    yield compare_with_release(bench, "web", tenth)
+    bench.measure(bench.own("web", tenth))  # warm the caches of both sides
     bench.measure(bench.plain("web", tenth))
     peer, own_tenth, own = bench.take_turns(
         bench.plain("web", whole), bench.own("web", tenth), bench.own("web", whole)
@@ -223,11 +201,10 @@ def compare_web(bench: Bench) -> Iterator[Row]:
 def compare_start(bench: Bench) -> Iterator[Row]:
     """Yield the rows of commands that have almost no work."""
     for verb, recipe, files in (("plan", "web", "crawl-*.warc.gz"), ("run", "dedup", "three.jsonl")):
-        commands = [bench.own(recipe, files, verb, is_release=is_release) for is_release in (False, True)]
-        for command in commands:
-            bench.measure(command)
-        own, released = bench.take_turns(*commands)
-        yield time_row(f"{verb} {recipe}, {files}, against {RELEASE.name}", own, released, 0.7)
+        command = bench.own(recipe, files, verb)
+        bench.measure(command)  # warm the caches
+        [seconds] = bench.take_turns(command)
+        yield timed_row(f"{verb} {recipe}, {files}", seconds, "CPU seconds", 1)
 
 
 def compare_datatrove(bench: Bench) -> Iterator[Row]:

@@ -76,7 +76,6 @@ def main() -> int:
     parser.add_argument("--cache", default=".cache/bench-data", help="cache of inputs (%(default)s)")
     parser.add_argument("--crawl", type=Path, help="folder of WARC files for the areas recipe and bloom")
     parser.add_argument("--dolma", default="", help="virtual environment with dolma, for the area bloom")
-    parser.add_argument("--before", type=Path, help="an earlier checkout, for the area recipe")
     parser.add_argument(
         "--tokenizers", type=Path, nargs="+", default=(), help="files for the area encoders, GPT-2's first"
     )
@@ -95,7 +94,6 @@ def main() -> int:
             rounds,
             options.crawl,
             str(Path(options.dolma) / "bin/python") if options.dolma else "",
-            options.before,
             options.tokenizers,
             options.texts,
         )

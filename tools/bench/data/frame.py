@@ -75,8 +75,6 @@ class Bench:
     """Folder of WARC files for whole recipes."""
     dolma_python: str = ""
     """Interpreter of an environment with dolma; empty: it is not measured."""
-    before: Path | None = None
-    """The earlier checkout whose ``web`` is measured, if not the usual one."""
     tokenizers: Sequence[Path] = ()
     """The ``tokenizer.json`` files that the area ``encoders`` measures. The first is GPT-2's."""
     texts: Path | None = None

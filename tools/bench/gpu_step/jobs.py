@@ -1,4 +1,4 @@
-"""The jobs of bench/gpu_step, as recipes and overrides that earlier releases understand too."""
+"""The jobs of bench/gpu_step, as recipes and overrides."""
 
 import json
 from dataclasses import dataclass

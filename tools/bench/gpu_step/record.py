@@ -133,8 +133,6 @@ def _triton_work(module: str, name: str, named: Mapping[str, Any], grid: Any) ->
     distinct = {each.data_ptr(): each for each in _tensors(*named.values())}
     work: Work = {"kind": "scattered" if module == "ssd" else "dense"}
     work["bytes"] = _count_bytes(distinct.values())
-    if module == "adamw":  # of earlier releases
-        work["bytes"] = grid[0] * named["BLOCK"] * 28
     if name == "_gradient_kernel":
         work["bytes"] *= 2
     if (module, name) == ("norm", "_backward_kernel"):

@@ -1,7 +1,4 @@
-"""Trace a step of one rank on the stand-in: python -m tools.bench.gpu_step.trace RECIPE [KEY=VALUE ...].
-
-It runs with the tokenmill of this checkout or of an earlier one.
-"""
+"""Trace a step of one rank on the stand-in: python -m tools.bench.gpu_step.trace RECIPE [KEY=VALUE ...]."""
 
 import contextlib
 import importlib
@@ -23,7 +20,6 @@ from tokenmill.api.estimates import estimate_jobs
 from tokenmill.config import values
 from tokenmill.kernels import flash
 from tokenmill.models.presets import preset
-from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.training.learner import Learner, build_learner
 from tokenmill.training.loader import Batch
 from tokenmill.training.trainer_config import TrainerConfig
@@ -32,21 +28,6 @@ _DOCUMENT_TOKENS = 1024
 """With context parallelism a document is a whole sequence."""
 _SFT_ROW_TOKENS = 2048
 _SFT_GPUS = 8
-
-
-def _earlier_exchange_counts(self: Any, counts: Tensor) -> Tensor:
-    """The exchange of releases that waited for the GPU four times, with evenly loaded experts."""
-    size = self._group.size
-    arriving = collectives.all_to_all(counts.contiguous(), self._group, sent=[1] * size, received=[1] * size)
-    for value in (counts, arriving):
-        value.sum(dim=1).tolist()
-    self._sent = self._received = [self._num_assignments // size] * size
-    own = torch.arange(arriving.shape[1], device=arriving.device).repeat(size)
-    arriving.sum().item()  # as repeat_interleave does without an output_size
-    (arriving >= 0).all().item()
-    experts = own.repeat_interleave(arriving.flatten(), output_size=self._num_assignments)
-    self._regrouped = torch.argsort(experts, stable=True)
-    return arriving
 
 
 def _trace_pretraining(name: str, overrides: Sequence[str], build: Callable[..., Learner]) -> None:
@@ -130,11 +111,7 @@ def main(recipe: str, overrides: Sequence[str]) -> None:
     mock.patch("tokenmill.parallel.gpu_check.check_matmul").start()
     if stock := os.environ.get("NULL_GPU_STOCK"):
         _use_stock(stock)
-    if hasattr(expert_parallel.Exchange, "_exchange_counts"):
-        mock.patch.object(expert_parallel.Exchange, "_exchange_counts", _earlier_exchange_counts).start()
-    else:
-        one_rank.load_experts_evenly()
-    # Earlier releases have no first-step check.
+    one_rank.load_experts_evenly()
     checks = importlib.import_module("tools.bench.gpu_step.check") if "NULL_GPU_CHECK" in os.environ else None
     with checks.tracing_check() if checks else contextlib.nullcontext():
         if recipe == "sft":

@@ -1,10 +1,10 @@
-"""Measure the times that a person waits for, against release 0.5.0, transformers and llama.cpp.
+"""Measure the times that a person waits for. First tokens are compared with transformers and llama.cpp.
 
     python -m tools.bench.waiting SmolLM2-135M-Instruct CRAWL/00000.warc.gz --llama-cpp BUILD/bin
     python -m tools.bench.waiting SmolLM2-135M-Instruct CRAWL/00000.warc.gz --only web first-token
 
-The rows compare wall time, so the machine must be idle. Beside the release, both sides run from new copies
-of their files, with Python's bytecode. tools.bench.inference says how to build llama.cpp.
+The rows compare wall time, so the machine must be idle. The recipes run from a new copy of this checkout,
+with Python's bytecode. tools.bench.inference says how to build llama.cpp.
 """
 
 import compileall
@@ -15,24 +15,19 @@ from pathlib import Path
 
 from tools.bench.waiting import cold, first_token, jobs
 from tools.lib.program import ROOT, Row, format_row, machine, new_parser, report, work_folder
-from tools.lib.releases.history import RELEASES, unpack
 
-RELEASE = next(each for each in RELEASES if each.name == "0.5")
-AREAS = ("quickstart", "web", "jobs", "first-token")
+AREAS = ("web", "jobs", "first-token")
 
 
-def copy_checkouts(work: Path) -> dict[str, Path]:
-    """Return copies of this checkout and of the release, neither with a compiled kernel."""
-    checkouts = {"now": work / "now", "before": work / "before"}
-    unpack(ROOT, RELEASE, checkouts["before"], paths=["."])
+def copy_checkout(checkout: Path) -> Path:
+    """Copy this checkout without its compiled kernels into a new folder, and return that folder."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
         if (ROOT / name).is_file():
-            (checkouts["now"] / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, checkouts["now"] / name)
-    for checkout in checkouts.values():
-        compileall.compile_dir(checkout / "src", quiet=1)
-    return checkouts
+            (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, checkout / name)
+    compileall.compile_dir(checkout / "src", quiet=1)
+    return checkout
 
 
 def main() -> int:
@@ -49,11 +44,10 @@ def main() -> int:
     model = options.model.resolve()
     rows: list[Row] = []
     with work_folder(options.folder) as work:
-        checkouts = copy_checkouts(work)
+        checkout = copy_checkout(work / "checkout")
         areas = {
-            "quickstart": lambda: cold.quickstart_rows(checkouts, work),
-            "web": lambda: cold.web_rows(checkouts, work, options.archive.resolve()),
-            "jobs": lambda: jobs.rows(checkouts, work, model, options.rounds),
+            "web": lambda: cold.web_rows(checkout, work, options.archive.resolve()),
+            "jobs": lambda: jobs.rows(checkout, work, model, options.rounds),
             "first-token": lambda: first_token.rows(work, model, options.rounds, options.llama_cpp),
         }
         for name in options.only:

@@ -1,6 +1,6 @@
-"""The waits for a small evaluation and for the first step of a fine-tuning, beside an earlier checkout.
+"""The waits for a small evaluation and for the first step of a fine-tuning.
 
-The checkouts take turns, after a complete run of each that compiles and gives the results to compare.
+A first run of each compiles the kernels, and does not count.
 """
 
 import contextlib
@@ -18,9 +18,6 @@ from typing import NamedTuple
 
 import psutil
 from tools.lib.program import Row, timed_row
-from tools.lib.runs import identical_row, manifest_checksums
-
-from tokenmill import storage
 
 NUM_ITEMS = 10
 NUM_ROWS = 12
@@ -35,22 +32,18 @@ class Seconds(NamedTuple):
     cpu: float
 
 
-def rows(checkouts: dict[str, Path], work: Path, model: Path, rounds: int) -> list[Row]:
-    """Return both waits of the checkout ``now`` over those of ``before``, and whether their results agree."""
+def rows(checkout: Path, work: Path, model: Path, rounds: int) -> list[Row]:
+    """Return the rows of both waits."""
     work = work.resolve() / "jobs"
     model = model.resolve()
     items, conversations = write_inputs(work)
     evaluate = ["run", "evaluate", f"--set=inputs.checkpoints={model}", f"--set=inputs.items={items}"]
     sft = ["run", "sft", f"--set=inputs.model={model}", f"--set=inputs.conversations={conversations}"]
-    results = {
-        name: read_results(path, work / name, model, evaluate, sft) for name, path in checkouts.items()
-    }
-    scoring = take_turns(time_run, checkouts, work, evaluate, rounds)
-    tuning = take_turns(time_first_step, checkouts, work, sft, rounds)
+    scoring = take_median(time_run, checkout, work, evaluate, rounds)
+    tuning = take_median(time_first_step, checkout, work, sft, rounds)
     return [
-        compare(f"the recipe `evaluate` of {NUM_ITEMS} items", scoring, at_most=0.45, aim=0.3),
-        compare(f"`sft` of {NUM_ROWS} rows through its first step", tuning, at_most=0.6, aim=0.4),
-        identical_row("the same scores, losses, weights and export", results["now"], results["before"]),
+        wait_row(f"the recipe `evaluate` of {NUM_ITEMS} items", scoring),
+        wait_row(f"`sft` of {NUM_ROWS} rows through its first step", tuning),
     ]
 
 
@@ -141,55 +134,21 @@ def time_first_step(checkout: Path, run: Path, words: Sequence[str]) -> Seconds:
     raise RuntimeError(f"the training has made no step in {checkout}:\n{output}")
 
 
-def take_turns(
+def take_median(
     measure: Callable[[Path, Path, Sequence[str]], Seconds],
-    checkouts: dict[str, Path],
+    checkout: Path,
     work: Path,
     words: Sequence[str],
     rounds: int,
-) -> dict[str, Seconds]:
-    """Return the median times of each checkout."""
-    times: dict[str, list[Seconds]] = {name: [] for name in checkouts}
-    for _ in range(rounds):
-        for name, checkout in checkouts.items():
-            times[name].append(measure(checkout, work / "timed", words))
-            shutil.rmtree(work / "timed")
-    return {name: Seconds(*map(statistics.median, zip(*own, strict=True))) for name, own in times.items()}
+) -> Seconds:
+    """Return the median times of a command, after one run that warms the caches."""
+    times = []
+    for _ in range(1 + rounds):
+        times.append(measure(checkout, work / "timed", words))
+        shutil.rmtree(work / "timed")
+    return Seconds(*map(statistics.median, zip(*times[1:], strict=True)))
 
 
-def read_results(
-    checkout: Path, folder: Path, model: Path, evaluate: Sequence[str], sft: Sequence[str]
-) -> dict[str, str]:
-    """Return the log-probabilities, the losses, and the checksums of the tuned weights and of an export."""
-    call(checkout, [*evaluate, "--run-dir", str(folder / "evaluate")])
-    call(checkout, [*sft, "--set=jobs.sft.config.num_steps=1", "--run-dir", str(folder / "sft")])
-    call(checkout, ["export", str(model), str(folder / "model.gguf"), "--dtype", "q4_0"])
-    [details] = (folder / "evaluate/latest/evaluate/details").rglob("*.jsonl")
-    [metrics] = (folder / "sft/latest/sft/metrics").glob("*.jsonl")
-    step = json.loads(metrics.read_text())
-    checksums = manifest_checksums(folder / "sft")
-    results = {name: value for name, value in checksums.items() if name.endswith(".safetensors")}
-    results["scores"] = str([json.loads(line)["logprobs"] for line in details.read_text().splitlines()[1:]])
-    results["losses"] = str([step["before"]["heldout_loss"], step["loss"], step["heldout_loss"]])
-    results["export"] = storage.sha256_of(str(folder / "model.gguf"))
-    shutil.rmtree(folder)
-    return results
-
-
-def compare(work: str, times: dict[str, Seconds], *, at_most: float, aim: float) -> Row:
-    """Return the row of a wait; the time on the clock is judged."""
-    now = times["now"]
-    before = times["before"]
-    return timed_row(
-        work,
-        now.wall,
-        "s",
-        1,
-        peer=round(before.wall, 1),
-        ratio=round(now.wall / before.wall, 3),
-        at_most=at_most,
-        aim=aim,
-        cpu_seconds=round(now.cpu, 1),
-        peer_cpu_seconds=round(before.cpu, 1),
-        cpu_ratio=round(now.cpu / before.cpu, 3),
-    )
+def wait_row(work: str, seconds: Seconds) -> Row:
+    """Return the row of a wait."""
+    return timed_row(work, seconds.wall, "s", 1, cpu_seconds=round(seconds.cpu, 1))

@@ -1,1 +1,1 @@
-"""Parts of tools/check_releases: the released commits, what they offer, and the runs that they write."""
+"""Parts of tools/check_releases: the released commits, the runs that they write, and the last manual."""

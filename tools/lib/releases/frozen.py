@@ -1,146 +1,136 @@
-"""A release freezes its code and queues a run on the fake SLURM; then a new driver takes over."""
+"""A release starts a detached run on the fake SLURM, and this checkout meets that run halfway.
+
+The run has an array of two shards, and then a gang of two ranks. The second shard waits until the check lets
+it go on, so no timing decides what is checked. Each shard and rank records whose code has run it.
+"""
 
 import json
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from tools.lib.program import ROOT
 from tools.lib.releases.frozen_jobs import digest_source
-from tools.lib.releases.outputs import list_outputs
 from tools.lib.releases.side import MAX_SECONDS, CheckError, build_environment
+from tools.lib.releases.stored import list_outputs
 from tools.lib.runs import wait_until, write_yaml
 
+FROZEN_CHECKS = ("frozen-status", "frozen-resume", "frozen-update")
 _FAKE_PROGRAMS = ROOT / "tests/fake_slurm/bin"
-_COMMAND = ("-m", "tokenmill.cli")
-TAKEOVERS = {
-    # The command starts itself again under the frozen code.
-    "frozen-resume": (*_COMMAND, "resume", "run"),
-    # The new driver rewrites the records that the queued tasks of the release then read.
-    "frozen-update": (*_COMMAND, "resume", "run", "--update-code"),
-    # Within a program nothing is started again, so the new driver writes scripts for the release's workers.
-    "frozen-driver": ("-c", "from tokenmill.cli import app; app(['resume', 'run'])"),
+_TOKENMILL = (sys.executable, "-m", "tokenmill.cli")
+_START = ("run", "recipe.yaml", "--run-dir", "run", "--executor", "slurm", "--site", "site.yaml", "--detach")
+_UPDATE = ("resume", "run", "--update-code")
+_MAX_WAIT_SECONDS = 240
+_SITE = {
+    "poll_seconds": 1,
+    "settle_seconds": 1,
+    "environment": ["PATH", "HOME", "FAKE_SLURM_STATE", "FAKE_SLURM_PYTHON"],
 }
-_JOBS = {
-    "array": {
-        "entry": "frozen_jobs.run",
-        "sharding": {"mode": "count", "count": 2},
-        "resources": {"tasks": 1},
-    },
-    "gang": {
-        "entry": "frozen_jobs.run",
-        "inputs": {"versions": "array.versions"},
-        "layout": "gang",
-        "resources": {"tasks": 2},
-    },
-}
-_NUM_OUTPUTS = 4
 
 
-def check_frozen(release: Path, folder: Path, takeover: str) -> dict[str, list[str]]:
-    """Return the faults of a takeover, after which the release's workers must have done all the work."""
+def check_frozen(release: Path, folder: Path, check: str) -> dict[str, list[str]]:
+    """Return the faults of one of ``FROZEN_CHECKS``, given the folder of the release's code."""
+    hold = folder / "hold"
+    hold.touch()
+    _write_project(folder, hold)
+    faults = {}
+    with _fake_cluster(folder):
+        _call(release, folder, *_TOKENMILL, *_START)
+        _wait_for("the second shard", (folder / "waiting").exists)
+        _wait_for("the first commit record", lambda: any(folder.glob("run/jobs/array-*/done/**/*.json")))
+        _call(ROOT, folder, *_TOKENMILL, "status", "run")
+        if check == "frozen-status":
+            hold.unlink()
+        else:
+            if check == "frozen-update":
+                faults["the refusal before cancel"] = _expect_refusal(folder)
+            _call(ROOT, folder, *_TOKENMILL, "cancel", "run")
+            _wait_for("the end of the cancelled jobs", lambda: _is_idle(folder))
+            hold.unlink()
+            _call(ROOT, folder, *_TOKENMILL, *(_UPDATE if check == "frozen-update" else ("resume", "run")))
+        _run_status_until_idle(folder)
+        _call(ROOT, folder, *_TOKENMILL, "verify", "run")
+
+    # After --update-code, a first shard that was repeated would name the checkout too.
+    later_code = "checkout" if check == "frozen-update" else "release"
+    expected = ["release", later_code, later_code, later_code]
+    released = digest_source(release / "src/tokenmill")
+    digests = [json.loads(path.read_text()) for _, path in sorted(list_outputs(folder / "run").items())]
+    found = ["release" if digest == released else "checkout" for digest in digests]
+    faults["the workers' code"] = [] if found == expected else [f"expected {expected}, got {found}"]
+    return faults
+
+
+def _write_project(folder: Path, hold: Path) -> None:
+    job = {"entry": "frozen_jobs.run", "config": {"hold_path": str(hold)}}
+    array = {"sharding": {"mode": "count", "count": 2}, "resources": {"tasks": 1}}
+    gang = {"inputs": {"versions": "array.versions"}, "layout": "gang", "resources": {"tasks": 2}}
     shutil.copy(Path(__file__).with_name("frozen_jobs.py"), folder)
-    write_yaml(folder / "recipe.yaml", {"name": "frozen", "jobs": _JOBS})
-    write_yaml(
-        folder / "site.yaml",
-        {
-            "poll_seconds": 1,
-            "settle_seconds": 1,
-            "environment": ["PATH", "HOME", "FAKE_SLURM_STATE", "FAKE_SLURM_PYTHON"],
-        },
-    )
-    run = folder / "run"
-    with _busy_cluster(folder) as blocking_id:
-        start = (
-            *_COMMAND,
-            "run",
-            "recipe.yaml",
-            "--run-dir",
-            "run",
-            "--executor",
-            "slurm",
-            "--site",
-            "site.yaml",
-        )
-        with _driver(release, folder, start, lambda: _is_queued(run)):
-            pass
-        if takeover == "frozen-driver":
-            _call(folder, sys.executable, *_COMMAND, "cancel", "run")
-        record = next(run.glob("jobs/gang-*/job.yaml"))
-        written_ns = record.stat().st_mtime_ns
-        with _driver(
-            ROOT, folder, TAKEOVERS[takeover], lambda: record.stat().st_mtime_ns != written_ns
-        ) as driver:
-            _call(folder, "scancel", blocking_id)
-            if driver.wait(MAX_SECONDS):
-                raise _driver_error(folder)
-        _call(folder, sys.executable, *_COMMAND, "verify", "run")
-    expected = [digest_source(release / "src/tokenmill")] * _NUM_OUTPUTS
-    versions = [json.loads(path.read_text()) for path in list_outputs(run).values()]
-    return {"the workers' versions": [] if versions == expected else [f"expected {expected}, got {versions}"]}
+    write_yaml(folder / "recipe.yaml", {"name": "frozen", "jobs": {"array": job | array, "gang": job | gang}})
+    write_yaml(folder / "site.yaml", _SITE)
 
 
-def _is_queued(run: Path) -> bool:
-    return (run / "placement.json").exists() and any(run.glob("jobs/gang-*/submissions/*/receipt0.json"))
+def _expect_refusal(folder: Path) -> list[str]:
+    """Return a fault unless this checkout refuses to take over from the release's running task."""
+    try:
+        _call(ROOT, folder, *_TOKENMILL, *_UPDATE, "--detach")
+    except CheckError as error:
+        return [] if "tokenmill cancel" in str(error) else [f"expected the fix tokenmill cancel, but {error}"]
+    return ["resume --update-code took over while a task of the release was running"]
 
 
-def _build_variables(checkout: Path, folder: Path) -> dict[str, str]:
+def _wait_for(what: str, is_there: Callable[[], bool]) -> None:
+    if not wait_until(is_there, _MAX_WAIT_SECONDS):
+        raise CheckError(f"waited {_MAX_WAIT_SECONDS} s in vain for {what}; see the run's logs with --work")
+
+
+def _run_status_until_idle(folder: Path) -> None:
+    deadline = time.monotonic() + _MAX_WAIT_SECONDS
+    while not _is_idle(folder):
+        if time.monotonic() > deadline:
+            raise CheckError(f"the run has not ended within {_MAX_WAIT_SECONDS} s")
+        _call(ROOT, folder, *_TOKENMILL, "status", "run")
+        time.sleep(1)
+    _call(ROOT, folder, *_TOKENMILL, "status", "run")
+
+
+def _is_idle(folder: Path) -> bool:
+    """Return whether the fake scheduler has ended, which it does when no job is left."""
+    queue = folder / "cluster/queue.json"
+    return not queue.exists() or not json.loads(queue.read_text())["scheduler"]
+
+
+def _call(checkout: Path, folder: Path, *command: str) -> None:
+    """Run a command with the tokenmill of a checkout, and with the fake SLURM first on PATH."""
     variables = build_environment(checkout, folder)
     variables["PATH"] = f"{_FAKE_PROGRAMS}:{variables['PATH']}"
-    return variables | {"FAKE_SLURM_STATE": str(folder / "cluster"), "FAKE_SLURM_PYTHON": sys.executable}
-
-
-def _call(folder: Path, *command: str) -> str:
+    variables |= {"FAKE_SLURM_STATE": str(folder / "cluster"), "FAKE_SLURM_PYTHON": sys.executable}
     done = subprocess.run(
-        command, cwd=folder, env=_build_variables(ROOT, folder), capture_output=True, text=True, check=False
+        command,
+        cwd=folder,
+        env=variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=MAX_SECONDS,
+        check=False,
     )
     if done.returncode:
         raise CheckError(f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout.strip()
 
 
 @contextmanager
-def _busy_cluster(folder: Path) -> Iterator[str]:
-    """Fill the one slot of a fake cluster, so that tasks stay queued; yield the id of the job that does."""
-    if not (_FAKE_PROGRAMS / "scancel").exists():  # else the commands below would reach a real cluster
+def _fake_cluster(folder: Path) -> Iterator[None]:
+    """Make the state folder of a fake cluster, and cancel its jobs on exit."""
+    if not (_FAKE_PROGRAMS / "scancel").exists():  # else the commands would reach a real cluster
         raise CheckError(f"{_FAKE_PROGRAMS} is missing: git checkout tests/fake_slurm")
     (folder / "cluster").mkdir()
-    (folder / "cluster/config.json").write_text(json.dumps({"max_running": 1}))
-    (folder / "block.sh").write_text(f"#!/bin/sh\nexec sleep {MAX_SECONDS}\n")
     try:
-        yield _call(folder, "sbatch", "--parsable", "block.sh")
+        yield
     finally:
-        _call(folder, "scancel", "--me")
-        wait_until(lambda: not json.loads((folder / "cluster/queue.json").read_text())["scheduler"])
-
-
-@contextmanager
-def _driver(
-    checkout: Path, folder: Path, words: tuple[str, ...], is_ready: Callable[[], bool]
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a driver and wait for a condition; kill it on exit."""
-    with (folder / "drivers.log").open("a") as log:
-        variables = _build_variables(checkout, folder)
-        driver = subprocess.Popen(
-            [sys.executable, *words],
-            cwd=folder,
-            env=variables,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-        )
-    try:
-        wait_until(lambda: is_ready() or driver.poll() is not None, MAX_SECONDS)
-        if not is_ready():
-            raise _driver_error(folder)
-        yield driver
-    finally:
-        driver.kill()
-        driver.wait()
-
-
-def _driver_error(folder: Path) -> CheckError:
-    return CheckError(f"a driver failed:\n{(folder / 'drivers.log').read_text()[-1500:]}")
+        _call(ROOT, folder, "scancel", "--me")
+        wait_until(lambda: _is_idle(folder))

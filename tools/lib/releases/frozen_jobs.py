@@ -2,21 +2,20 @@
 
 import hashlib
 import json
+import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from tokenmill.run_folder.jobs.job import Task
-else:  # the name that all releases know
-    from tokenmill.executors.job import Task
 
 import tokenmill
+from tokenmill.run_folder.jobs.job import Task
 
 
 @dataclass(frozen=True, kw_only=True)
 class VersionConfig:
-    """The job has no options."""
+    """Options of the job."""
+
+    hold_path: str
+    """While this file exists, every shard but the first one waits."""
 
 
 def digest_source(package: Path) -> str:
@@ -29,5 +28,9 @@ def digest_source(package: Path) -> str:
 
 def run(config: VersionConfig, task: Task) -> None:
     """Entry: write the digest of this worker's source."""
+    hold = Path(config.hold_path)
+    while task.shard.index > 0 and hold.exists():
+        hold.with_name("waiting").touch()
+        time.sleep(0.1)
     with task.output(f"versions/{task.shard_name}-{task.rank}.json") as file:
         file.write(json.dumps(digest_source(Path(tokenmill.__file__).parent)).encode())

@@ -1,9 +1,7 @@
 """The released commits, and their files from git."""
 
-import io
 import shutil
 import subprocess
-import tarfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +11,7 @@ NEEDED_PATHS = ("src", "configs", "slurm", "pyproject.toml")
 
 @dataclass(frozen=True)
 class Release:
-    """A commit whose names and stored files must keep working."""
+    """A commit whose stored files must still open."""
 
     name: str
     commit: str
@@ -38,6 +36,8 @@ RELEASES = (
     Release("0.7", "d1301216ca4e4363e286e5e145f8de4199c813bb"),
     Release("0.8", "4b75333ac5eded4ca23d02873569e708b712ce4d"),
 )
+LAST_RELEASE = RELEASES[-1]
+"""The release whose manual must keep working."""
 
 
 def explain_absence(root: Path, release: Release) -> str:
@@ -56,31 +56,11 @@ def explain_absence(root: Path, release: Release) -> str:
     return f"this clone lacks commit {release.commit[:7]}; to fetch it: git fetch origin {release.commit}"
 
 
-def read_sources(root: Path, release: Release) -> dict[str, str]:
-    """Return the text of a release's modules and stubs, by their paths from src."""
-    sources = {}
-    with tarfile.open(fileobj=io.BytesIO(_archive(root, release, "src"))) as archive:
-        for member in archive:
-            file = archive.extractfile(member) if member.name.endswith((".py", ".pyi")) else None
-            if file is not None:
-                sources[member.name.removeprefix("src/")] = file.read().decode()
-    return sources
-
-
-def name_module(path: str) -> str:
-    """Return the dotted name of a module or stub, given its path from src."""
-    return path.rpartition(".")[0].removesuffix("/__init__").replace("/", ".")
-
-
 def unpack(root: Path, release: Release, folder: Path, paths: Sequence[str] = NEEDED_PATHS) -> None:
     """Write some paths of a release into a new folder; by default, those that it needs to run."""
     folder.mkdir(parents=True)
-    archive = _archive(root, release, *paths)
+    archive = subprocess.check_output(["git", "-C", root, "archive", release.commit, *paths])
     subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive, check=True)
-
-
-def _archive(root: Path, release: Release, *paths: str) -> bytes:
-    return subprocess.check_output(["git", "-C", root, "archive", release.commit, *paths])
 
 
 def _git(root: Path, *words: str) -> subprocess.CompletedProcess[bytes]:

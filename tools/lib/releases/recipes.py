@@ -208,8 +208,6 @@ RUNS = {
     "selection": StoredRun("0.3", _SELECTION),
     "consent": StoredRun("0.4", _CONSENT),
 }
-REFUSED_JOBS = {"0.1": ["signatures", "bloom", "by_bloom", "spans", "hashes", "suffixes"]}
-"""Jobs in which a release's run must not continue: 0.2 corrected how text is normalized, see CHANGELOG.md."""
 
 
 def write_recipe(folder: Path, name: str, web_url: str) -> None:

@@ -70,12 +70,16 @@ def call_side(
 
 
 def compile_in_process() -> None:
-    """Let a release compile only the kernels that it calls, and without a child process for each."""
-    native = vars(importlib.import_module("tokenmill.native"))
-    for wrapper in native.keys() & {"CompiledApart", "ForkingCache"}:
-        native[wrapper] = lambda kernel: kernel._cache
+    """Let either side compile only the kernels that it calls, and without a child process for each."""
+    import tokenmill
+
+    is_in_base = Path(tokenmill.__file__).with_name("base").joinpath("jit").is_dir()
+    package = "tokenmill.base.jit" if is_in_base else "tokenmill.native"
+    names = vars(importlib.import_module(package))
+    for wrapper in names.keys() & {"CompiledApart", "ForkingCache"}:
+        names[wrapper] = lambda kernel: kernel._cache
     with contextlib.suppress(ModuleNotFoundError):  # release 0.1 compiles nothing ahead
-        vars(importlib.import_module("tokenmill.native.ahead"))["signatures"] = lambda names: []
+        vars(importlib.import_module(f"{package}.ahead"))["signatures"] = lambda names: []
 
 
 def run_command(*words: str) -> None:

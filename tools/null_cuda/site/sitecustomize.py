@@ -19,8 +19,6 @@ class _AfterTorch:
 
         def exec_module(module: ModuleType) -> None:
             execute(module)
-            # bench/gpu_step --before runs the stand-in with an earlier tokenmill.
-            importlib.import_module("tools.lib.earlier_names").alias_moved_modules()
             importlib.import_module("tools.null_cuda.worker").install(os.environ["NULL_GPU_MODE"])
 
         spec.loader.exec_module = exec_module

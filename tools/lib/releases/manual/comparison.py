@@ -48,45 +48,16 @@ _JOB_HASH = re.compile(r"(?<=-)[0-9a-f]{10}\b")
 
 @dataclass(frozen=True, kw_only=True)
 class Correction:
-    """An allowed difference: the release's result was wrong or unsafe, or a schema accepts more files."""
+    """An allowed difference: a break that the changelog lists, or a schema that accepts more files."""
 
-    releases: tuple[str, ...]
     command: str
     """A pattern that is searched in the line as the manual has it."""
     difference: str
     reason: str
 
 
-_WIDENED_SCHEMA_KEYS = {
-    "BenchmarksConfig.properties.trained_prompt.$ref": "The option takes null as well as a boolean.",
-    "GenerativeConfig.properties.trained_prompt.$ref": "The option takes null as well as a boolean.",
-    "DpoConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
-    "OfflineConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
-    "OnPolicyConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
-    "RewardModelConfig.properties.keep_best.$ref": "The option takes a metric's name as well as a boolean.",
-    "Job.properties.inputs.additionalProperties.type": "An input takes a list of sources as well as one.",
-    "Job.required": "A job that extends another job needs no entry. Every other job still needs one.",
-    "ModelOptions": "Its only entry now has ReferenceConfig, with the same options and nf4_experts.",
-}
-"""The reason for each key that the recipe schema's definitions have lost by accepting more recipes."""
-
-CORRECTIONS = (
-    Correction(
-        releases=("0.5",),
-        command="read runs/tiny-dpo/",
-        difference="tuning.heldout.metric=accuracy is lost",
-        reason="The accuracy could rise for a ruined model, so the metric is now the model's own preference.",
-    ),
-    *(
-        Correction(
-            releases=("0.6", "0.7"),
-            command="tokenmill schema recipe",
-            difference=f"definitions.{key} is lost",
-            reason=reason,
-        )
-        for key, reason in _WIDENED_SCHEMA_KEYS.items()
-    ),
-)
+CORRECTIONS: tuple[Correction, ...] = ()
+"""The breaks of the manual that the changelog lists under "Action needed"."""
 
 
 def check_manual(release: Release, code: Path, folder: Path, names: list[str]) -> dict[str, list[str]]:
@@ -108,8 +79,6 @@ def check_manual(release: Release, code: Path, folder: Path, names: list[str]) -
     if not names:
         faults[_SUCCEEDED] = check_floor(outcomes)
     for correction in CORRECTIONS:
-        if release.name not in correction.releases:
-            continue
         if count := remove_corrected(faults, correction):
             print(f"{count:7} corrected: {correction.difference}. {correction.reason}")
         elif not names:

@@ -1,1 +1,0 @@
-"""The program ``python -m tools.compare.structure`` and its parts."""
