@@ -7,7 +7,7 @@ import pytest
 import torch
 from tools.lib.alignment_jobs import METHODS, run_task, task_of, write_sizes
 
-from tokenmill.alignment import cpu_microbatch, model
+from tokenmill.alignment import cpu_microbatch
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.planning.fit import CPU_RESERVED_BYTES, choose, setup_of
 from tokenmill.alignment.session import open_session
@@ -97,30 +97,13 @@ def test_job_resumed_with_other_memory_ends_with_the_same_weights(
     assert not all(torch.equal(value, other[name]) for name, value in resumed.items())  # the size matters
 
 
-def test_job_of_an_earlier_release_keeps_its_average_of_256_tokens(small, tmp_path, monkeypatch):
-    divisions = []
-    balanced = model.balanced
-
-    def note(sizes, capacity, multiple, *, is_limit):
-        divisions.append((capacity, is_limit))
-        return balanced(sizes, capacity, multiple, is_limit=is_limit)
-
-    monkeypatch.setattr(model, "balanced", note)
-    config = SHORT | {"num_steps": 1}
-    run_task("sft", config, with_memory(tmp_path / "new", small["conversations"], MUCH))
-    monkeypatch.setattr(JobFolder, "revision", 10)
-    run_task("sft", config, with_memory(tmp_path / "old", small["conversations"], MUCH))
-    assert divisions == [(1024, True), (256, False)]
-
-
-@pytest.mark.parametrize(("revision", "expected"), [(11, 256), (10, 0)])
-def test_job_that_continues_a_checkpoint_keeps_the_size_of_its_writer(revision, expected, small, tmp_path):
+def test_job_that_continues_a_checkpoint_keeps_the_size_of_its_writer(small, tmp_path):
     inputs = small["conversations"]
     writer = tmp_path / "run/jobs/sft-0123456789"
     run_task("sft", SHORT | {"num_steps": 1}, with_memory(writer, inputs, LITTLE))
     job = {"name": "sft", "entry": "x.y", "config": {}, "after": [], "sharding": {}, "resources": {}}
-    record = {"format": 1, "revision": revision, "job": job}
+    record = {"format": 1, "job": job}
     (writer / "job.yaml").write_text(json.dumps(record))
     task = with_memory(tmp_path / "run/jobs/sft-abcdefabcd", inputs, MUCH)
     task = replace(task, job=replace(task.job, branched_from="sft-0123456789@1"))
-    assert chosen_tokens(task) == expected
+    assert chosen_tokens(task) == 256

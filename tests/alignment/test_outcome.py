@@ -358,14 +358,6 @@ def test_job_interrupted_while_computing_verdict_resumes_without_repeating_steps
 
 
 @pytest.mark.not_quick
-def test_keep_best_in_job_of_earlier_release_keeps_trained_step_even_if_worse(learned, tmp_path, monkeypatch):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
-    config = {"num_steps": 1, "batch_size": 4, "learning_rate": 30.0, "keep_best": True}
-    state = tensor_files.open_pieces(run_job("sft", config, tmp_path, **learned[0])["checkpoint"]).state
-    assert (state.step, state.extra["tuning"]["outcome"]) == (1, "worse")
-
-
-@pytest.mark.not_quick
 @pytest.mark.parametrize("options", [{}, {"lora": {"rank": 4}}, {"dtype": "bfloat16"}], ids=str)
 def test_keep_best_returns_to_step_0_after_resuming_checkpoint_without_scored_answers(
     options, learned, tmp_path

@@ -180,15 +180,14 @@ def test_an_exported_adapter_merges_into_its_exported_base_as_in_peft(chain, tmp
     assert [stage.method for stage in history(unchecked).stages] == ["SFT", "an unrecorded fine-tuning"]
 
 
-def test_sft_job_started_by_earlier_release_writes_old_tuning_record_that_still_merges(
-    chain, tmp_path, monkeypatch, caplog
-):
-    with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.run_folder.ledger._REVISION", 6)
-        old = tune(chain[1], tmp_path / "old")
-        assert len(history(merge(chain[1], old["adapter"], tmp_path / "a")).stages) == 1
-    record = json.loads((parent(old["adapter"]) / "tuning.json").read_text())
-    assert record.keys() <= {"method", "num_rows", "base", "data", "system_prompt", "chat_template_kwargs"}
+def test_adapter_whose_record_lacks_stages_and_fingerprint_still_merges(chain, tmp_path, caplog):
+    old = tune(chain[1], tmp_path / "old")
+    path = parent(old["adapter"]) / "tuning.json"
+    keys = {"method", "num_rows", "data", "system_prompt", "chat_template_kwargs"}
+    path.write_text(
+        json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key in keys})
+    )
+    old["adapter"] = files(*path.parent.iterdir())
     assert len(history(merge(chain[1], old["adapter"], tmp_path / "b")).stages) == 2
     assert "only their shapes were checked. It names no base" in caplog.text
 

@@ -28,7 +28,6 @@ from tokenmill.data.source_names import _name_entries
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.tuning import MergePart, Tuning
-from tokenmill.run_folder import ledger
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of, locate_run_file
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
@@ -509,11 +508,7 @@ def test_public_names_of_sources_have_no_folders_or_passwords(paths, names):
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("revision", [8, 9])
-def test_model_card_omits_source_folders_and_for_older_runs_also_source_weights(
-    tmp_path, monkeypatch, revision
-):
-    monkeypatch.setattr(ledger, "_REVISION", revision)
+def test_model_card_has_source_weights_but_omits_source_folders(tmp_path):
     model = write_model(tmp_path)
     paths = [tmp_path / name / "train.jsonl" for name in ("private-a", "private-b")]
     for path in paths:
@@ -530,4 +525,4 @@ def test_model_card_omits_source_folders_and_for_older_runs_also_source_weights(
     invoke("export", tmp_path / "run", tmp_path / "exported")
     card = (tmp_path / "exported/README.md").read_text()
     assert "private-" not in card
-    assert ("Sources: train (weight 0.5), train-2 (weight 2)" in card) == (revision == 9)
+    assert "Sources: train (weight 0.5), train-2 (weight 2)" in card

@@ -661,15 +661,13 @@ def test_remove_in_a_copied_run_leaves_the_original_and_reports_unsearchable_fil
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("revision", [5, 6])
-def test_remove_matches_urls_in_metadata_and_reports_documents_without_a_url(tmp_path, monkeypatch, revision):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", revision)
+def test_remove_matches_urls_in_metadata_and_reports_documents_without_a_url(tmp_path):
     pages = [{"metadata": {"url": page.pop("url")}, **page} for page in make_pages()[:3]]
     jobs = only("clean", "tokenizer", "tokens")
     jobs["tokens"]["inputs"]["documents"] = "clean.documents"
     jobs["tokens"]["config"] = {"heldout_share": 0}
     run = start(tmp_path, jobs, [*pages, {"id": "bare", "text": make_text(50)}])
-    assert any(row["url"] for row in read_items(outputs(run, "clean", "documents")[0])) == (revision == 6)
+    assert any(row["url"] for row in read_items(outputs(run, "clean", "documents")[0]))
     left, *made = remove(run, "--domain", "site1.test", "--yes", code=1)["left"]
     assert any("port tokens.train" in each["reason"] for each in made)
     assert "1 of the documents have no URL" in left["reason"]

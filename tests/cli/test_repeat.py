@@ -12,7 +12,6 @@ import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
-import openpyxl
 import pytest
 from typer.testing import CliRunner
 
@@ -514,24 +513,3 @@ def test_modules_unrecorded_by_an_earlier_release_are_not_reported_as_changed():
 def test_missing_original_of_a_reused_job_without_outputs_advises_moving_it_back():
     error = repetition._missing_input("b", "stored:a:", {"stored:a:": "/old/run:a."})
     assert error.fix == "move the original run back to /old/run, or repeat the original itself"
-
-
-@pytest.mark.not_quick
-@pytest.mark.parametrize(("revision", "text"), [(6, "12.5"), (7, "$12.50")])
-def test_repeat_reads_excel_currency_cells_as_the_original_release_did(package, monkeypatch, revision, text):
-    book = openpyxl.Workbook()
-    for row in [["text", "n"], [12.5, 1]]:
-        book.active.append(row)
-    book.active["A2"].number_format = '"$"0.00'
-    book.save("in.xlsx")
-    reading = "next(read_documents(task.inputs('text'), ReaderConfig(), account_of(task))).text.encode()"
-    (package / "entry.py").write_text(
-        "from tokenmill.data.pipeline import account_of\n"
-        "from tokenmill.data.readers import ReaderConfig, read_documents\n"
-        + ENTRY.replace('Path(task.inputs("text")[0].url).read_bytes()', reading)
-    )
-    with monkeypatch.context() as released:
-        released.setattr("tokenmill.run_folder.ledger._REVISION", revision)
-        mill("run mine.yaml --run-dir run --set inputs.text=in.xlsx")
-    mill("repeat run")
-    assert read_result("run") == read_result("run-repeat") == f"{text}++"

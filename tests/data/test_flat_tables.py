@@ -314,13 +314,6 @@ def test_remove_matches_cells_of_a_column_with_a_reserved_name_but_not_column_na
         assert Path(f"{name}.csv").read_text().splitlines() == [lines[0], *lines[4:]]
 
 
-def test_table_job_started_by_an_older_release_keeps_its_old_document_format(monkeypatch):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 9)
-    Path("in.csv").write_text("id,text,n\n1,a,2\n2,,3\n")
-    invoke("run dedup --data in.csv -o out.jsonl")
-    assert Path("out.jsonl").read_text() == '{"id":"1","metadata":{"n":2},"text":"a","url":""}\n'
-
-
 def test_postcode_column_with_a_late_leading_zero_is_published_as_plain_strings():
     postcodes = ["10115"] * 1100 + ["01067"]
     save([{"text": "a", "postcode": postcode} for postcode in postcodes], "in.csv")
@@ -370,15 +363,6 @@ def test_remove_keeps_rows_that_only_share_an_id_or_text_with_a_removed_row():
         assert [each.metadata["who"] for each in tokenmill.read_documents(f"runs/dedup:dedup.{port}")] == [
             who
         ]
-
-
-def test_dedup_filter_numbers_tsv_rows_like_the_older_release_that_wrote_signatures(monkeypatch):
-    Path("in.tsv").write_text('text\tn\n"open\t1\nmiddle\t2\nend"\t3\nsame\t4\nsame\t5\nlast\t6\n')
-    with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.run_folder.ledger._REVISION", 9)
-        invoke("run dedup --data in.tsv")
-    invoke("run dedup --data in.tsv --set jobs.dedup.config.writer.level=4")
-    assert [each.text for each in tokenmill.read_documents("runs/dedup:dedup.rejected")] == ["same"]
 
 
 def test_multi_column_dedup_respects_empty_cells():

@@ -155,11 +155,6 @@ def test_advice_for_json_table_among_documents_names_the_file_as_input(read):
     assert "pass this file as an input of its own, and add #field=modules" in summary
 
 
-def test_folder_job_started_by_an_older_release_skips_readme_files(read, monkeypatch):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 7)
-    assert read(NOTES | CLUTTER)[0] == list(NOTES)
-
-
 @pytest.mark.not_quick
 def test_folder_reader_reads_workbooks_and_names_damaged_office_and_pdf_files(read, tmp_path, whole):
     files = {
@@ -419,7 +414,7 @@ def test_one_bad_file_is_named_in_the_summary_and_does_not_fail_the_job(read, na
 
 
 @pytest.mark.not_quick
-def test_superscripts_in_xlsx_docx_and_confluence_exports_are_marked_with_a_caret(write, whole, tmp_path):
+def test_superscripts_in_xlsx_docx_and_confluence_exports_are_marked_with_a_caret(write):
     cell = CellRichText("10", TextBlock(InlineFont(vertAlign="superscript"), "6"))
     word = io.BytesIO(
         build_docx(
@@ -442,8 +437,6 @@ def test_superscripts_in_xlsx_docx_and_confluence_exports_are_marked_with_a_care
         "d.doc": b"Subject: Export\nMIME-Version: 1.0\nContent-Type: text/html\n\n<p>10<sup>6</sup></p>",
     }
     assert ["10^6" in each.text for each in tokenmill.read_documents(write(files))] == [True] * 4
-    for piece in whole(tmp_path / "in/a.xlsx", tmp_path / "in/c.docx"):
-        assert [each.text for each in read_again(piece, ReaderConfig(), reads_whole_files=False)] == ["106"]
 
 
 def test_suggested_fix_for_a_mistyped_text_column_keeps_the_other_text_columns(write):

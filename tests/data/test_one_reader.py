@@ -230,11 +230,6 @@ def test_duplicate_column_names_in_arrow_based_files_get_a_numeric_suffix(save, 
     assert of_rows(piece) == of_documents(piece) == [{"text": "a", "n": 1, "n.1": 2}]
 
 
-def test_job_started_by_an_older_release_keeps_only_the_last_duplicate_csv_column(save):
-    rows = read_rows([save("a.csv", b",a,a\n1,2,3\n")], None, Account(reads_whole_files=lambda: False))
-    assert [row.values for row in rows] == [{"a": "3"}]
-
-
 def test_single_column_csv_keeps_its_header_when_cells_contain_semicolons(save):
     cells = ["Stop", "Look; listen", "Wait; go"]
     assert of_items(save("a.csv", "\n".join(["goal", *cells]).encode())) == [{"goal": each} for each in cells]

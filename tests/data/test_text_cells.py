@@ -720,24 +720,12 @@ def test_write_back_assigns_lines_left_after_filtering_to_their_original_cells(t
         ]
 
 
-def test_job_started_by_an_older_release_keeps_the_old_handling_of_text_cells(
-    tmp_path, run_pipeline, monkeypatch
-):
-    with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.run_folder.ledger._REVISION", 10)
-        path = save(tmp_path / "a.jsonl", [converse("Be brief.", ADDRESS)])
-        (document,) = run_pipeline([path], [PII], ["messages.content"])
-        assert document.text == f"Be brief.\n{SCRUBBED}"
-        assert document.metadata == {"messages": [{"role": "system"}, {"role": "user"}]}
+def test_block_writes_into_the_cells_of_a_stored_row_without_has_text_cells(tmp_path, run_pipeline):
+    path = save(tmp_path / "b.jsonl", [{"n": 1, **build_parts("it", "a.png")}])
+    (unchanged,) = run_pipeline([path], [PII], ["n", "messages"])
+    unchanged.row_layout = unchanged.row_layout._replace(has_text_cells=False)
+    unchanged.text = "1\nIs this it?\ntext\na.png\nimage_url\nNo."
 
-        path = save(
-            tmp_path / "b.jsonl", [{"n": 1, **build_parts(name, "a.png")} for name in (ADDRESS, "it")]
-        )
-        changed, unchanged = run_pipeline([path], [PII], ["n", "messages"])
-        assert (changed.metadata, changed.row_layout) == ({}, None)
-        assert unchanged.text == "1\nIs this it?\ntext\na.png\nimage_url\nNo."
-
-    # A new job writes into the cells of the rows that the earlier one has stored.
     (tmp_path / "c.jsonl").write_bytes(to_line(unchanged).replace(b"this it", f"this {ADDRESS}".encode()))
     (document,) = run_pipeline([tmp_path / "c.jsonl"], [PII])
     assert restore_row(document) == {"n": 1, **build_parts(SCRUBBED, "a.png")}

@@ -259,19 +259,18 @@ def test_text_index_still_works_after_the_document_file_is_moved(
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize(("revision", "text"), [(7, "Ash\nIt grows. It is tall."), (8, "Ash\nIt grows.")])
-def test_text_index_parses_wikitext_with_the_rules_of_the_release_that_built_it(
-    tmp_path, tokenizer_file, monkeypatch, revision, text
-):
+def test_text_index_of_wikitext_is_refused_if_its_head_lacks_the_reading_rule(tmp_path, tokenizer_file):
     dump = tmp_path / "wiki.xml"
     page = "<title>Ash</title><revision><text>It grows. It is {{x}} tall.</text></revision>"
     dump.write_text(f"<mediawiki><page>{page}</page></mediawiki>")
     task = task_for(tmp_path / "job", tokenizer_file, [piece(dump)])
-    with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.run_folder.ledger._REVISION", revision)
-        run_index(TokenizeConfig(heldout_share=0), task)
+    run_index(TokenizeConfig(heldout_share=0), task)
     url = output(task, f"train/{task.shard_name}.textindex")
     files = {dump.name: piece(dump)}
     shard = TextShard(url, files, Tokenizer(tokenizer_file.read_bytes()))
     assert len(shard.read(0, shard.num_tokens)) == shard.num_tokens
-    assert [each.text for each in text_index.read_indexed(url, files)] == [text]
+    assert [each.text for each in text_index.read_indexed(url, files)] == ["Ash\nIt grows."]
+
+    Path(url).write_bytes(Path(url).read_bytes().replace(b"whole_sentences", b"other_sentences"))
+    with pytest.raises(FormatError, match="build the index again"):
+        list(text_index.read_indexed(url, files))

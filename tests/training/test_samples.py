@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tokenizers
-from tools.lib.runs import job_spec, manifest_checksums, write_yaml
+from tools.lib.runs import job_spec, write_yaml
 from typer.testing import CliRunner
 
 from tokenmill import cli
@@ -333,21 +333,6 @@ def test_samples_command_shows_text_of_external_token_files(training):
     files = f"[{training.folder}/ids.npy, {training.folder}/tokenizer.json]"
     training.run(options=["--set", f"inputs.documents={files}"])
     training.check(has_names=False)
-
-
-def test_repair_rewrites_token_shards_of_earlier_release_with_identical_bytes(training, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("tokenmill.run_folder.ledger._REVISION", 1)
-        training.run()
-    record = training.job("tokens") / "job.yaml"
-    record.write_text(record.read_text().replace('"revision": 1,', ""))
-    before = manifest_checksums(training.run_dir)
-    next(training.job("tokens").glob("data/train/**/*.tokens")).unlink()
-    CliRunner().invoke(cli.app, ["verify", str(training.run_dir), "--repair"])
-    training.run()
-    call("verify", training.run_dir)
-    assert manifest_checksums(training.run_dir) == before
-    assert "without provenance" in training.check(has_names=False)["notes"][0]
 
 
 @pytest.mark.slow

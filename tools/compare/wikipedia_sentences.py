@@ -39,7 +39,7 @@ import mwparserfromhell
 from tools.lib.program import Row, machine, new_parser, new_row, report
 from tools.lib.tasks import piece_of
 
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.readers import ReaderConfig, read_documents
 
 NO_WORDS = (
     "//table | //figure | //style | //rt | //rp | //sup[contains(., '[') or contains(@class, 'reference')]"
@@ -120,7 +120,7 @@ def judge(letters: str, others: Sequence[str]) -> tuple[str, str]:
     return "left out", ""
 
 
-def read_texts(paths: Sequence[Path], language: str, keeps_holes: bool) -> dict[str, str]:
+def read_texts(paths: Sequence[Path], language: str) -> dict[str, str]:
     """Return our text of each file by its name, read from a dump of them all."""
     if paths[0].suffix == ".html":
         records = ({"name": path.name, "article_body": {"html": path.read_text()}} for path in paths)
@@ -132,8 +132,7 @@ def read_texts(paths: Sequence[Path], language: str, keeps_holes: bool) -> dict[
     with tempfile.TemporaryDirectory() as folder:
         dump = Path(folder, "dump")
         dump.write_text(content)
-        account = Account(keeps_wiki_holes=lambda: keeps_holes)
-        documents = read_documents([piece_of(dump, 0)], ReaderConfig(format="mediawiki"), account)
+        documents = read_documents([piece_of(dump, 0)], ReaderConfig(format="mediawiki"))
         return {each.metadata["title"]: each.text.partition("\n")[2] for each in documents}
 
 
@@ -171,7 +170,6 @@ def main() -> int:
     """Read each language by both routes, and report."""
     parser = new_parser(__doc__)
     parser.add_argument("folder", type=Path, help="articles, in a folder for each language")
-    parser.add_argument("--keep-holes", action="store_true", help="read wikitext as earlier releases did")
     parser.add_argument("--verbose", action="store_true", help="print the sentences that are not whole")
     options = parser.parse_args()
     print(machine())
@@ -180,7 +178,7 @@ def main() -> int:
         for route, pattern in {"HTML": "*.html", "wikitext": "*.wiki"}.items():
             if not (paths := sorted(folder.glob(pattern))):
                 continue
-            texts = read_texts(paths, folder.name, options.keep_holes)
+            texts = read_texts(paths, folder.name)
             counts: Counter[str] = Counter()
             for path in paths:
                 counts.update(judge_article(path, texts.get(path.name, ""), options.verbose))

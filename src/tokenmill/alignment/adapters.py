@@ -81,7 +81,6 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.models.whole.encoders import with_encoders
 from tokenmill.parallel.collectives import alone
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -658,13 +657,9 @@ def run_merge(config: AdapterMergeConfig, task: Task) -> None:
     grown_folder = storage.join(task.progress_url, "grown")
     merged = merge_adapter(source, tokenizer, task.inputs("adapter"), config, grown_folder, job=task.job.name)
     task.warn(*merged.warnings)
-    state = merged.state
-    if not has_change(task, Change.TUNING_HISTORY):
-        tuning = _describe_last_stage(source, find_files(task.inputs("adapter")))
-        state = replace(state, extra={**state.extra, TUNING_KEY: tuning})
     folder = storage.join(task.progress_url, "result")
     boxes = ((name.removeprefix("model."), Box.whole(value)) for name, value in merged.weights)
-    write_weights(boxes, folder, state, alone(torch.device("cpu")), carried_from=merged.base)
+    write_weights(boxes, folder, merged.state, alone(torch.device("cpu")), carried_from=merged.base)
     adopt_checkpoint(task, folder, "checkpoint")
     write_tokenizer(task, merged.tokenizer)
     tensor_files.remove(grown_folder)
@@ -863,15 +858,6 @@ def _read_history(urls: Mapping[str, str], defaults: PromptDefaults) -> Tuning:
     options = parse_companion(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
     name = str(options.get("base_model_name_or_path") or "")
     return replace(tuning, base_name=name, base_revision=str(options.get("revision") or ""))
-
-
-def _describe_last_stage(source: Checkpoint, urls: Mapping[str, str]) -> dict[str, Any]:
-    """Return the history record in the old form, for a job that an earlier release started.
-
-    This is the adapter's record, with the base taken from the model's record.
-    """
-    tuning = read_adapter_tuning(urls[TUNING_NAME]) if TUNING_NAME in urls else {}
-    return tuning | {"base": Tuning.from_extra(source.state.extra).to_record().get("base", {})}
 
 
 def _change_norm(source: Checkpoint, factors: Factors, saved: Mapping[str, Tensor]) -> float:

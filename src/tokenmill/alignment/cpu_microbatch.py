@@ -19,7 +19,6 @@ from tokenmill.alignment.planning.memory import Setup
 from tokenmill.base import system
 from tokenmill.executors.launch import is_queued
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.lineage import find_job
@@ -34,8 +33,7 @@ _MAX_MACHINE_SHARE = 0.75
 def choose_cpu_microbatch(task: Task, everyone: Group, build_setup: Callable[[], Setup]) -> int:
     """Return the maximum tokens of a microbatch for a job that leaves ``microbatch_tokens`` open.
 
-    The result is 0 if an earlier release began the work, since its microbatches must stay as they were. All
-    ranks must call this function, and get the same result.
+    All ranks must call this function, and get the same result.
 
     Args:
         task: this rank's task.
@@ -46,8 +44,6 @@ def choose_cpu_microbatch(task: Task, everyone: Group, build_setup: Callable[[],
         ConfigError: a model cannot be sharded as the setup asks.
         GangError: a rank is lost.
     """
-    if not has_change(task, Change.CPU_MICROBATCH_BY_MEMORY):
-        return 0
     memory_bytes = _gather_memory_bytes(task, everyone)
     fitting_tokens = choose(build_setup(), memory_bytes - CPU_RESERVED_BYTES).setup.microbatch_tokens
     tokens = _keep_first_choice(task, fitting_tokens) if everyone.rank == 0 else None
@@ -107,8 +103,6 @@ def _read_inherited(task: Task) -> int | None:
     writer_job = find_job(resumed.url, open_job_folder(task)) if resumed else None
     if writer_job is None:
         return None
-    if not has_change(writer_job, Change.CPU_MICROBATCH_BY_MEMORY):
-        return 0
     return _read_record(writer_job.at(_RECORD_NAME))
 
 

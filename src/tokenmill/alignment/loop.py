@@ -46,7 +46,6 @@ from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
 from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
@@ -78,7 +77,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
     # Unlike an option of the config, hang_seconds can be raised without restarting the job from scratch.
     least_seconds = max(config.slow_step_seconds, task.job.resources.hang_seconds)
     task.pace.expect(factor=config.slow_step_factor, least_seconds=least_seconds)
-    saver = Saver(config, session, method, _with_history(task, model, _describe_start(method)))
+    saver = Saver(config, session, method, add_history(_describe_start(method), model.source.state))
     monitor = Monitor(config, session, method.num_steps, saver.progress.metrics, saver.watch.status)
     try:
         with collecting_together(model.device) as collect_garbage:
@@ -177,7 +176,7 @@ def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> No
         updater.evaluating(),
     ):
         tuned = TunedWeights(updater.model, updater.held())
-        tuning = _with_history(task, updater.model, _describe_start(method))
+        tuning = add_history(_describe_start(method), updater.model.source.state)
         write_model(session, updater.model, folder, step, tuned=tuned, tuning=tuning)
 
 
@@ -233,21 +232,10 @@ def _describe_start(method: Method) -> dict[str, Any] | None:
     return describe_start(method.subject, method.updaters[0].model.source.state)
 
 
-def _with_history(task: Task, model: ExampleModel, record: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Add the model's earlier fine-tuning stages to ``record``.
-
-    A job that was started by a release without that history gets ``record`` unchanged.
-    """
-    is_recorded = has_change(task, Change.TUNING_HISTORY)
-    return add_history(record, model.source.state) if is_recorded else record
-
-
 def _describe_adapter(
     session: Session, method: Method, tuning: dict[str, Any] | None
 ) -> dict[str, Any] | None:
     """Return the adapter's training record, with the fingerprint of its base model."""
-    if not has_change(session.task, Change.TUNING_HISTORY):
-        return _describe_start(method)
     trained_on = take_fingerprint(method.updaters[0].model.source)
     nf4_dtype = session.options.dtype if session.options.nf4 else ""
     return replace(Tuning.from_record(tuning), trained_on=trained_on, nf4_dtype=nf4_dtype).to_record()
@@ -340,7 +328,7 @@ def _hand_over(session: Session, method: Method, step: int, tuning: dict[str, An
     lora = model.role.lora
     is_policy = model.role.head == "tokens"
     tuned = TunedWeights(model, updater.held())
-    tuning = _with_history(task, model, tuning)
+    tuning = add_history(tuning, model.source.state)
     if lora is None or lora.merge or not is_policy:
         folder = storage.join(task.progress_url, RESULT_FOLDER)
         write_model(session, model, folder, step, is_result=True, tuned=tuned, tuning=tuning)

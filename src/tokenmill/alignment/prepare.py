@@ -43,13 +43,12 @@ from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.readers import Account
 from tokenmill.errors import InputError
 from tokenmill.models.tuning import Tuning
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import open_job_folder
 from tokenmill.run_folder.reporting.units import counted, percent
-from tokenmill.tokens.chat.begun import keep_begun_prompts
+from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.chat.row_formats import RowError, has_column
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -78,7 +77,7 @@ def run(config: PrepareConfig, task: Task) -> None:
     earlier = read_earlier_stage(task.inputs("earlier_stage"))
     written_config = config
     config = inherit(written_config, task, earlier)
-    tokenizer = keep_begun_prompts(apply_template(config, task), task, config.parse_date())
+    tokenizer = with_run_date(apply_template(config, task), task, config.parse_date())
     # ``origin`` records how the examples were made, for the header of the held-out file. ``split_examples``
     # adds to it while it reads the rows.
     shown = list[Example]()
@@ -88,7 +87,7 @@ def run(config: PrepareConfig, task: Task) -> None:
     if config.max_prompt_tokens:
         origin["max_prompt_tokens"] = config.max_prompt_tokens
     columns = list_trained_columns(config, task, earlier)
-    if columns and has_change(task, Change.TRAINED_COLUMNS):
+    if columns:
         origin["columns"] = columns
     examples = split_examples(config, task, tokenizer, origin)
     if config.kind == "labelled":
@@ -104,8 +103,8 @@ def run(config: PrepareConfig, task: Task) -> None:
         if task.shard.index == 0 and list_named_columns(config):
             folder = open_job_folder(task)
             check_named_columns(config, folder.plan() if folder.has_plan() else [task.shard])
-        if origin.get("has_tools") is False or not has_change(task, Change.EXAMPLE_FACTS):
-            origin.pop("has_tools", None)  # keeps such files byte-identical to those of earlier releases
+        if origin.get("has_tools") is False:
+            del origin["has_tools"]  # the header has this key only if it is true
         with open_output(task, "heldout", config.kind, tokenizer.sha256, config.max_tokens, origin) as file:
             file.writelines(heldout_lines)
     if task.shard.index < _NUM_SHOWN:

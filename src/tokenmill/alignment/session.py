@@ -38,7 +38,6 @@ from tokenmill.models.whole.rounded_buffers import check_stored_buffers
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, State
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.tokens.chat.begun import asks_for_date, with_run_date
@@ -170,8 +169,7 @@ class Session:
         model.is_capacity_planned |= self.has_cpu_plan
         model.checks = self.checks
         dtype = choose_dtype(options.dtype, self.world.device)
-        is_faster = role.learns and suits_onednn(model.config.hidden_size, self.world.device, dtype)
-        if is_faster and has_change(self.task, Change.ONEDNN_MATMULS):
+        if role.learns and suits_onednn(model.config.hidden_size, self.world.device, dtype):
             use_onednn(model.chunks)
         return model
 

@@ -35,7 +35,7 @@ from tokenmill.parallel.devices import threads
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.run_folder.jobs.job import Task
-from tokenmill.tokens.chat.begun import keep_begun_prompts
+from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.chat.messages import Chat, Message, template_options
 from tokenmill.tokens.files import load_tokenizer
@@ -261,7 +261,7 @@ def open_backend(
         engine = replace(engine, device="cuda")
     engine = resolve_engine(engine, task.local_rank)
     task.report_phase("loading the model")
-    tokenizer = keep_begun_prompts(load_tokenizer(task.inputs("tokenizer"), is_lazy=True), task)
+    tokenizer = with_run_date(load_tokenizer(task.inputs("tokenizer"), is_lazy=True), task)
     with threads(engine.num_threads), _connect_ranks(task, engine) as world:
         checkpoint_files = task.inputs("checkpoint")
         if world is None:

@@ -34,7 +34,6 @@ from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.executors.references.queued_models import refuse_replaced_models
 from tokenmill.models.origins import check_model_inputs
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
@@ -166,7 +165,7 @@ def _write_results(header: Record, records: Sequence[Record], task: Task, checkp
     check_refusals(refused, len(answers), generation_options.get("max_refused_share"))
     check_timeouts(answers, task.job.tolerance.broken_share)
 
-    results = summarise(header, records, classifies=has_change(task, Change.CLASSIFICATION_SCORES))
+    results = summarise(header, records)
     with task.output(f"results/{checkpoint_name or 'results'}.json") as file:
         file.write(storage.dump_json(results, indent=1))
     report(results, task, checkpoint_name)

@@ -18,7 +18,6 @@ from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
@@ -39,7 +38,7 @@ class StepResults:
 
     def keep(self, step: int, header: Record, records: Sequence[Record]) -> Results:
         """Write or overwrite the details and results of a step, and return the results."""
-        results = summarise(header, records, classifies=has_change(self._task, Change.CLASSIFICATION_SCORES))
+        results = summarise(header, records)
         lines = b"".join(map(storage.dump_json, [header, *records]))
         storage.write_atomic(self._details(step), lines)
         storage.write_atomic(self._results(step), storage.dump_json(results, indent=1))

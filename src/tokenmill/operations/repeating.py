@@ -31,7 +31,6 @@ from tokenmill.executors.frozen.software import (
     restore_modules,
 )
 from tokenmill.run_folder.changes import describe_changes, read_last_modules
-from tokenmill.run_folder.compatibility import record_repeated_revisions
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.reading import find_original, folders_of
 from tokenmill.run_folder.record.fields import RunChoices, RunRecord, RunSoftware
@@ -143,14 +142,13 @@ def refuse_used_folder(run_url: str, new_url: str) -> None:
 def begin_repetition(run_url: str, new_url: str) -> None:
     """Write the first records of a repetition.
 
-    The new folder also inherits the original run's job revisions, versions of remote inputs and removals.
+    The new folder also inherits the original run's versions of remote inputs and removals.
     """
     choices = read_record(run_url).choices
     record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
     storage.make_run_folder(new_url)
     _limit_permissions(run_url, new_url)
     write_record(new_url, record, is_first=True)
-    record_repeated_revisions(run_url, new_url)
     for name in storage.list_names(storage.join(run_url, "inputs")):
         listing = storage.read_bytes(storage.join(run_url, "inputs", name))
         storage.publish_once(storage.join(new_url, "inputs", name), listing)

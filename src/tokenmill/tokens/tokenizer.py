@@ -154,7 +154,6 @@ class Tokenizer:
         special: the other special tokens, and the chat template.
         prompt_defaults: the system prompt and template options for conversations that set none. They are
             empty until ``with_prompt_defaults`` sets them, even if ``special`` has an export's defaults.
-        completes_tools: whether every tool is rendered with a description and parameters; see ``chat.begun``.
         template_time: the time that a chat template sees as now. If None, the template reads the clock.
         ignored_options: a description of the file's truncation and padding. Empty if it has none.
         encoder: the name of the package that encodes.
@@ -184,7 +183,6 @@ class Tokenizer:
         self.special = read_special(self._tokenizer, files, where=where, end_token=end_token)
         self.end_id = self.special.end_id
         self.prompt_defaults = PromptDefaults()
-        self.completes_tools = False
         self.template_time: datetime.datetime | None = None
         self.num_slow_bytes = 0
         self._fast: FastEngine | None = None

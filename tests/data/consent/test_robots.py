@@ -15,7 +15,6 @@ from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, find_disallowed,
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.recipes.loading import load_edition
-from tokenmill.run_folder.reading import folders_of
 
 GPT = "User-agent: GPTBot\n"
 CLOSED = f"{GPT}Disallow: /".encode()
@@ -166,13 +165,13 @@ def test_run_started_without_robots_txt_records_continues_without_them_only_on_r
 
 
 @pytest.mark.not_quick
-def test_job_of_an_earlier_release_records_no_opt_outs_and_consent_filter_warns(dump, tmp_path, monkeypatch):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", 2)
+def test_consent_filter_warns_of_kept_documents_without_recorded_opt_outs(tmp_path):
+    pages = tmp_path / "pages.jsonl"
+    pages.write_text('{"text": "The mill grinds.", "url": "https://mill.test/"}\n')
     keep = "jobs.consent.config.blocks.consent.unrecorded=keep"
-    assert "Opt-outs are unknown for 3 kept" in run(
-        "consent", tmp_path / "run", f"inputs.documents={dump}", keep
+    assert "Opt-outs are unknown for 1 kept" in run(
+        "consent", tmp_path / "run", f"inputs.documents={pages}", keep
     )
-    assert "read/consent/pages" not in folders_of(str(tmp_path / "run"))["consent"].manifest()["counters"]
 
 
 def test_small_sample_of_a_crawl_dump_does_not_read_all_its_robots_txt_records(dump, web):
@@ -205,7 +204,6 @@ def test_suggested_unrecorded_keep_fix_works_when_a_robots_txt_block_was_added(d
 def test_version_1_parsing_of_robots_txt_and_meta_tags_is_unchanged():
     assert parse_robots(b"User-agent GPTBot\nDisallow /", version=1) == []
     page = b'<meta name="DeepSeekBot" content="noindex">'
-    assert read_signals(page, "utf-8", version=1) == {"opt_outs": []}
     assert read_signals(page, "utf-8")["opt_outs"] == ["robots_meta"]
 
 

@@ -54,16 +54,13 @@ def test_xlsx_cells_are_formatted_as_text_and_formula_or_error_cells_count_as_br
         (5000, '"$"0,"K"', "5000"),
     ],
 )
-def test_xlsx_amount_keeps_its_currency_unless_an_older_release_started_the_job(
-    tmp_path, value, number_format, text
-):
+def test_xlsx_amount_keeps_its_currency(tmp_path, value, number_format, text):
     book = openpyxl.Workbook()
     for row in [["text", "n"], [value, 1]]:
         book.active.append(row)
     book.active["A2"].number_format = number_format
     book.save(tmp_path / "a.xlsx")
-    for account, wanted in ((Account(), text), (Account(keeps_currency=lambda: False), str(value))):
-        assert [each.text for each in read(tmp_path / "a.xlsx", account)] == [wanted]
+    assert [each.text for each in read(tmp_path / "a.xlsx", Account())] == [text]
 
 
 def test_xlsx_reader_rejects_ambiguous_or_unknown_sheet_and_truncated_workbook(tmp_path):

@@ -7,7 +7,6 @@ import pytest
 
 from tokenmill.data.document import Document
 from tokenmill.data.text.prose import prose_of
-from tokenmill.data.wiki.layout import Article
 from tokenmill.data.wiki.render import render_page
 from tokenmill.data.wiki.site import WikiSite
 
@@ -141,12 +140,6 @@ def test_wiki_sentence_with_an_unrenderable_template_is_dropped_whole_and_counte
 def test_rendered_article_lists_shortened_templates_and_dropped_navigation_templates() -> None:
     article = render_page("{{main|Ash}}\nIt is {{convert|5|m|ft}} tall.", ENGLISH)
     assert (article.shortened, article.lost_blocks) == (["convert"], ["main"])
-
-
-def test_legacy_keeps_holes_mode_keeps_sentences_with_unrendered_templates() -> None:
-    wikitext = "Le {{date|1|4|1452}} {{refnec|il}} fait {{tmp|14}}.{{LC:A}}\n{{main|A}}"
-    article = render_page(wikitext, WikiSite(language="fr"), keeps_holes=True)
-    assert vars(article) == vars(Article(text="Le 1 4 1452 fait .", lost_inline=["tmp"], lost_blocks=[]))
 
 
 def test_wiktionary_heading_template_is_not_rendered_as_a_french_century() -> None:

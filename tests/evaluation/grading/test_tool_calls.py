@@ -131,15 +131,11 @@ def test_empty_tool_description_is_added_only_if_the_chat_template_requires_it()
 
 
 @pytest.mark.not_quick
-@pytest.mark.parametrize("revision", [6, 7])
-def test_job_started_by_an_earlier_release_still_adds_empty_tool_descriptions(
-    revision, tmp_path, monkeypatch
-):
-    monkeypatch.setattr("tokenmill.run_folder.ledger._REVISION", revision)
+def test_prepared_examples_get_no_empty_tool_descriptions(tmp_path):
     tokenizer = train(["a b c d"], vocab_size=262)
     (tmp_path / "tokenizer.json").write_bytes(tokenizer.data)
     rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": "a", "completion": "b", "tools": [{"name": "f"}]}])
     task = task_of(tmp_path / "job", {"tokenizer": files(tmp_path / "tokenizer.json"), "rows": rows})
     written = run_task("prepare", {"chat_template": "plain", "heldout_share": 0}, task)
     [example] = Examples(written["examples"], "train", ["conversations"], tokenizer.sha256).spread(1)
-    assert ('"description": ""' in tokenizer.decode(example.prompt)) == (revision == 6)
+    assert '"description": ""' not in tokenizer.decode(example.prompt)

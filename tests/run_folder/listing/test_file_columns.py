@@ -8,7 +8,6 @@ import pyarrow.parquet as pq
 import pytest
 
 import tokenmill
-from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.kept_rows import restore_row
 from tokenmill.data.rows import read_rows
 from tokenmill.errors import ConfigError, InputError
@@ -147,12 +146,6 @@ def test_every_table_format_gets_partition_columns(tmp_path, extension):
     metadata = [document.metadata for document in tokenmill.read_documents(tmp_path)]
     assert metadata[:13] == [{"lang": "de-CH", "year": 2024}] * 12 + [{"lang": "en", "year": None}]
     assert "lang" not in metadata[13]
-
-
-def test_partition_columns_are_omitted_when_reads_partitions_is_false(tmp_path):
-    write_table(tmp_path / "lang=de/a.jsonl", {"text": TEXTS[:1]})
-    (row,) = read_rows(list_pieces(tmp_path), account=Account(reads_partitions=lambda: False))
-    assert row.values == {"text": TEXTS[0]}
 
 
 def test_expanding_a_folder_into_single_files_keeps_text_and_partition_columns(tmp_path):

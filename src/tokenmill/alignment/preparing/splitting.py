@@ -33,7 +33,6 @@ from tokenmill.data.document import Document
 from tokenmill.data.readers import Account
 from tokenmill.data.task_reading import account_of
 from tokenmill.errors import FormatError, InputError
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Shard, Task
 from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row, RowError
@@ -58,7 +57,7 @@ def split_examples(
         files.report()
     pieces = files.list_training(task.shard)
     origin["files"] = sorted({piece.name for piece in pieces if not paths.is_description(piece.name)})
-    if files.has_given and has_change(task, Change.EXAMPLE_FACTS):
+    if files.has_given:
         origin["has_eval_data"] = True
     config = _prefer_given_rows(config, task, files)
     read: ReadRows = functools.partial(read_unweighted, config)
@@ -67,9 +66,8 @@ def split_examples(
 
         sources = WeightedSources(config, task, files)
         origin["source_weights"] = sources.weights
-        if has_change(task, Change.SOURCE_WEIGHTS):
-            origin["public_weights"] = sources.public_weights
-            origin["source_rows"] = sources.num_rows
+        origin["public_weights"] = sources.public_weights
+        origin["source_rows"] = sources.num_rows
         read = sources.read
     # Yield the examples. Meanwhile, track the prompt settings and the near-copies across the split.
     notes = Counter[str]()

@@ -26,7 +26,6 @@ from tokenmill.alignment.verdict.probes import list_general_examples, score_like
 from tokenmill.alignment.verdict.scores import LOWER_IS_BETTER, Scores
 from tokenmill.base.jit.memory import release_freed_memory
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.run_folder.compatibility import Change, has_change
 
 _MAX_REPEATED_SHARE = 0.2
 """Share of the validation rows that may also be trained on. Short questions repeat in published splits."""
@@ -140,12 +139,8 @@ class Assessor:
         self._check_options()
         if self._config.keep_best or self._config.early_stopping_patience:
             check_unseen(method.subject.heldout)
-        # A job that an earlier release started, and any repetition of it, must end with the weights that this
-        # earlier release would have chosen.
-        self._reads_start = has_change(session.task, Change.BEST_STEP_FROM_START)
-        self._may_keep_start = self._config.keep_best and self._reads_start
         # No checkpoint has been loaded yet, so the model still has the weights of step 0.
-        if self._may_keep_start and not session.on_first(lambda: best.is_saved(session.task, 0)):
+        if self._config.keep_best and not session.on_first(lambda: best.is_saved(session.task, 0)):
             self._save_best(0)
 
     def _save_best(self, step: int) -> None:
@@ -202,7 +197,7 @@ class Assessor:
         """
         if not self._best_step:
             return True
-        start = self._measurements.get(0) if self._reads_start else None
+        start = self._measurements.get(0)
         best_scores = self._measurements[self._best_step]
         return rank_step(scores, start, self._selection) < rank_step(best_scores, start, self._selection)
 
@@ -223,7 +218,7 @@ class Assessor:
                 self._first = self._probe(base, self._measurements.get(0))
         evidence = self._collect(result_step, last_step, records)
         # If training made the model worse, fall back to the weights of step 0.
-        if self._may_keep_start and self._session.on_first(lambda: is_start_best(evidence)):
+        if self._config.keep_best and self._session.on_first(lambda: is_start_best(evidence)):
             best.load_best(self._session.task, self._updater, 0)
             return replace(evidence, result_step=0, final=self._first or Probes(), discarded=evidence)
         return evidence

@@ -268,13 +268,7 @@ def _to_json_value(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else str(value)
 
 
-def results_of(
-    header: Record,
-    graded: Mapping[str, GradedTask],
-    groups: Mapping[str, Any],
-    *,
-    keeps_resamples: bool = True,
-) -> dict[str, Any]:
+def results_of(header: Record, graded: Mapping[str, GradedTask], groups: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of ``results.json``. ``graded`` is keyed by the tasks' names in lm-eval."""
     results = summarise(
         header, [record for task in graded.values() for record in task.records], classifies=False
@@ -286,7 +280,7 @@ def results_of(
         if task.primary:
             entry["metric"] = metric_name(task.primary)
         entry |= diagnosis.diagnose(task.records, entry)
-        if keeps_resamples and task.resampled:
+        if task.resampled:
             entry["resampled"] = {metric_name(key): list(values) for key, values in task.resampled.items()}
     results["groups"] = {result_name(name): _group(name, group, graded) for name, group in groups.items()}
     return results

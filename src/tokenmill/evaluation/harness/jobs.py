@@ -33,7 +33,6 @@ from tokenmill.evaluation.results import read_details, report
 from tokenmill.executors.planning.estimate import checker
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.models.origins import check_model_inputs
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, entry_name, ports, role
 
@@ -179,8 +178,7 @@ def run_scores(config: HarnessScoresConfig, task: Task) -> None:
             task.log.info("%s: %d items scored", name, len(task_items))
     records = [record for graded_task in graded.values() for record in graded_task.records]
     _write_details(task, f"details/{task.shard_name}.jsonl", header, records)
-    keeps_resamples = has_change(task, Change.CLASSIFICATION_SCORES)
-    results = results_of(header, graded, manifest["groups"], keeps_resamples=keeps_resamples)
+    results = results_of(header, graded, manifest["groups"])
     with task.output("results/results.json") as file:
         file.write(storage.dump_json(results, indent=1))
     report(results, task)

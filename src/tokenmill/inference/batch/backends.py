@@ -40,7 +40,7 @@ from tokenmill.parallel.collectives import World
 from tokenmill.parallel.devices import threads
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.reporting.telemetry import Counters
-from tokenmill.tokens.chat.begun import keep_begun_prompts
+from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.chat.messages import Chat
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -80,7 +80,7 @@ def open_backend(config: BatchConfig, task: Task) -> Iterator[BatchBackend]:
             if uses_chats:
                 chat_without_tools = Chat(())
                 warn_of_missing_tools(task, ranks.model.engine.state, [chat_without_tools])
-            tokenizer = keep_begun_prompts(ranks.model.tokenizer, task)
+            tokenizer = with_run_date(ranks.model.tokenizer, task)
             yield EngineBackend(ranks.model.engine, tokenizer, config, check, batcher)
         return
 

@@ -1,27 +1,14 @@
 """Keep the rendered chat prompts of a job the same from its first shard to its last.
 
-Two things could change them. A chat template may print today's date, so it is given the run's start time
-instead. And earlier releases gave every tool a description and parameters, so jobs that started under those
-releases keep doing that.
+A chat template may print today's date, so it is given the run's start time instead.
 """
 
 import copy
 import datetime
 
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.reading import find_run_start
 from tokenmill.tokens.tokenizer import Tokenizer
-
-
-def keep_begun_prompts(tokenizer: Tokenizer, task: Task, date: datetime.datetime | None = None) -> Tokenizer:
-    """Return a tokenizer that renders prompts as they were rendered when the task's job started."""
-    tokenizer = with_run_date(tokenizer, task, date)
-    if has_change(task, Change.TOOLS_AS_GIVEN):
-        return tokenizer
-    completing = copy.copy(tokenizer)
-    completing.completes_tools = True
-    return completing
 
 
 def with_run_date(tokenizer: Tokenizer, task: Task, date: datetime.datetime | None = None) -> Tokenizer:

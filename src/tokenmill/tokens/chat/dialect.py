@@ -63,12 +63,9 @@ class Dialect:
     The template is given as its source text and a function that renders it from variables.
     """
 
-    def __init__(
-        self, source: str, render: Callable[[Mapping[str, Any]], str], *, completes_tools: bool = False
-    ) -> None:
+    def __init__(self, source: str, render: Callable[[Mapping[str, Any]], str]) -> None:
         self._source = source
         self._render = render
-        self._completes_tools = completes_tools
 
     def variables(self, chat: Chat) -> dict[str, Any]:
         """Return the template variables for a conversation.
@@ -93,10 +90,10 @@ class Dialect:
         """Return the tools to pass to the template: the conversation's own if possible, as in transformers.
 
         ``completed`` has the same tools, each with a description and parameters. It is returned if the
-        template fails without those, or if ``completes_tools`` is set.
+        template fails without those.
         """
         original = [_drop_nulls(tool) for tool in chat.tools]
-        if self._completes_tools or not completed or original == completed:
+        if not completed or original == completed:
             return completed
         try:
             self._render({"messages": [_USER.as_dict()], "tools": original, "add_generation_prompt": False})

@@ -70,9 +70,7 @@ class ChatEncoder:
             self._encoder.token_to_id(_placeholder(_CONTROL, token_id)): token_id for token_id in special_ids
         }
         self._dialects = {
-            source: Dialect(
-                source, functools.partial(self._apply, source), completes_tools=tokenizer.completes_tools
-            )
+            source: Dialect(source, functools.partial(self._apply, source))
             for source in (self._special.chat_template, self._special.tool_template)
         }
 

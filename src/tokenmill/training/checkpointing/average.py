@@ -19,7 +19,6 @@ from tokenmill.executors.planning.estimate import EstimateRequest, Findings, Inp
 from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, omits_unused
 from tokenmill.models.origins import KnownModel, naming_job
 from tokenmill.models.tuning import MergePart, Tuning, TuningStage
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import (
     CARRIED_KEY,
     CARRIED_PREFIX,
@@ -203,10 +202,8 @@ def run(config: AverageConfig, task: Task) -> None:
 
     # Build the metadata of the merged checkpoint.
     steps_and_shares = [{"step": step, "share": share} for step, share in zip(steps, shares, strict=True)]
-    has_history = bool(config.config_from) or has_change(task, Change.MERGE_HISTORY)
-    extra = {**_select_extra(main.state, has_history=has_history), "average_of": steps_and_shares}
-    if has_history:
-        extra[MERGE_KEY] = list(map(_build_source_record, sources, shares))
+    extra = {**_select_extra(main.state), "average_of": steps_and_shares}
+    extra[MERGE_KEY] = list(map(_build_source_record, sources, shares))
 
     # Write the weights. With a generator, tensors are averaged only as the output files are written.
     means = (
@@ -341,11 +338,9 @@ def _copy_tokenizer(task: Task, main: "Checkpoint") -> None:
             file.write(data)
 
 
-def _select_extra(state: State, *, has_history: bool) -> dict[str, Any]:
+def _select_extra(state: State) -> dict[str, Any]:
     """Return the entries of a checkpoint's metadata that remain true for the merged model."""
-    keys = ["config", CONTEXT_KEY, "tokenizer_sha256", LAYER_CODE_KEY]
-    if has_history:
-        keys += ["vocabulary_sha256", TUNING_KEY]
+    keys = ["config", CONTEXT_KEY, "tokenizer_sha256", LAYER_CODE_KEY, "vocabulary_sha256", TUNING_KEY]
     extra = {key: value for key, value in state.extra.items() if key in keys}
     if TUNING_KEY in extra:
         extra[TUNING_KEY] = {key: value for key, value in extra[TUNING_KEY].items() if key in _PROMPT_KEYS}

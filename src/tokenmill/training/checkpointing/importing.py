@@ -31,7 +31,6 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.stored import UNTRAINED_TOKENS_NAME, find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.encoders import split_encoders
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.reporting.telemetry import ProgressMeter
@@ -52,19 +51,16 @@ _External = HfModel | GgufModel
 
 def import_input(config: ModelImportConfig, task: Task) -> None:
     """Run the import job: convert the input ``model`` into the outputs ``checkpoint`` and ``tokenizer``."""
-    is_carrying = has_change(task, Change.CARRIED_TENSORS)
-    model, tokenizer = _open_pieces(
-        task.inputs("model"), None, config.implementation, is_carrying=is_carrying
-    )
+    model, tokenizer = _open_pieces(task.inputs("model"), None, config.implementation)
     if model.config.transformers is not None:
         task.log.info("%s", model.config.transformers.describe())
     folder = storage.join(task.progress_url, "imported")
     sources = SourceFiles(folder) if config.in_place else None
-    importer = _Importer(model, config, sources, is_compact=has_change(task, Change.COMPACT_IMPORTS))
+    importer = _Importer(model, config, sources, is_compact=True)
     written = importer.write(folder, tokenizer, task.progress_meter())
     _adopt(task, written)
     share_shards(task, written)
-    if _is_multimodal(model) and tokenizer is not None and has_change(task, Change.IMPORTED_PROCESSOR):
+    if _is_multimodal(model) and tokenizer is not None:
         tokenizer = pack_small_files(tokenizer, model.folder_url)
     for name, data in files_of(tokenizer).items():
         with task.output(f"tokenizer/{name}") as file:
@@ -107,8 +103,6 @@ def _open_pieces(
     pieces: Sequence[Piece],
     given_tokenizer: Tokenizer | None = None,
     implementation: str = "auto",
-    *,
-    is_carrying: bool = True,
 ) -> tuple[_External, Tokenizer | None]:
     """Open the external model in these files, and load its tokenizer unless one is given."""
     stored = find_model({piece.url: piece.url for piece in pieces})
@@ -121,7 +115,7 @@ def _open_pieces(
         )
     if stored.kind == "huggingface":
         tokenizer = given_tokenizer or load_own_tokenizer(stored)
-        return HfModel(stored.folder_url, implementation, is_carrying=is_carrying), tokenizer
+        return HfModel(stored.folder_url, implementation, is_carrying=True), tokenizer
     stored.check_single()
     model = GgufModel(stored.url)
     return model, given_tokenizer or load_gguf_tokenizer(model.metadata, stored.files, where=stored.url)

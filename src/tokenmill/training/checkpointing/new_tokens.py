@@ -31,7 +31,6 @@ from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.checkpoint_index import (
     CONTEXT_KEY,
     LAYER_CODE_KEY,
@@ -221,7 +220,7 @@ def run(config: NewTokens, task: Task) -> None:
     old = load_tokenizer(task.inputs("tokenizer"))
     grown = add_tokens(old, config)
     weights, state = grow_model(source, old, grown)
-    if TUNING_KEY in source.state.extra and has_change(task, Change.TUNING_HISTORY):
+    if TUNING_KEY in source.state.extra:
         state = replace(state, extra={**state.extra, TUNING_KEY: source.state.extra[TUNING_KEY]})
 
     # Write the two outputs.
