@@ -459,7 +459,7 @@ def test_redacted_email_address_remains_in_no_stored_copy_of_a_cell(
 @pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
 def test_numeric_card_cell_labelled_by_another_cell_is_redacted_to_a_string(tmp_path, run_pipeline, name):
     path = save(tmp_path / name, [{"note": "Card number:", "card": 4539148803436467, "year": 1999}])
-    (document,) = run_pipeline([path], [PiiConfig(version=2)], ["note", "card", "year"])
+    (document,) = run_pipeline([path], [PiiConfig()], ["note", "card", "year"])
     assert document.text == "Card number:\n0000000000000000\n1999"
     assert restore_row(document)["card"] == "0000000000000000"
     assert "card" not in dict(document.row_layout.types)

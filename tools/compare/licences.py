@@ -1,6 +1,6 @@
 """Judge the licence filter by ScanCode's categories and by Debian's copyright files.
 
-    python -m tools.compare.licences FOLDER [--licence-version 1]
+    python -m tools.compare.licences FOLDER
 
 ``FOLDER/texts`` has files of ``licensedcode/data/licenses`` in the wheel scancode-toolkit of PyPI. Each is
 tried as a LICENSE, beside a manifest that says ISC, and as a file's header in a repository under MIT.
@@ -16,7 +16,6 @@ import re
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import Literal
 
 import yaml
 from tools.lib.program import Row, new_parser, new_row, report
@@ -45,7 +44,7 @@ RECIPE = yaml.safe_load((Path(__file__).resolve().parents[2] / "configs/recipes/
 FILTER = code_origin.CodeLicence(code_origin.CodeLicenceConfig(**BLOCK))
 
 
-def judge_texts(folder: Path, version: Literal[1, 2]) -> list[Row]:
+def judge_texts(folder: Path) -> list[Row]:
     """Return how many texts of each group pass in each place, and print their names."""
     totals: Counter[str] = Counter()
     passed: Counter[str] = Counter()
@@ -58,9 +57,9 @@ def judge_texts(folder: Path, version: Literal[1, 2]) -> list[Row]:
         files = {"LICENSE": text, "package.json": '{"license": "ISC"}'}
         header = "".join(f"// {line}\n" for line in ["Copyright 2020 Ann", *text.splitlines()])
         places = {
-            "alone": FolderLicences({"LICENSE": text}, version).find("a.c").licence,
-            "beside ISC": FolderLicences(files, version).find("a.c").licence,
-            "as a header": find_file_licence(header + "int x;\n", "MIT", version),
+            "alone": FolderLicences({"LICENSE": text}).find("a.c").licence,
+            "beside ISC": FolderLicences(files).find("a.c").licence,
+            "as a header": find_file_licence(header + "int x;\n", "MIT"),
         }
         for place, licence in places.items():
             work = f"{group} texts that pass {place}"
@@ -90,22 +89,22 @@ def classify(licence: str) -> str:
     return "permissive" if all(any(map(DEBIAN_PERMISSIVE.search, choice)) for choice in parts) else "other"
 
 
-def read_archive(path: Path, version: Literal[1, 2]) -> list[Document]:
+def read_archive(path: Path) -> list[Document]:
     """Return the files that reach the licence filter in the recipe ``code``."""
     [pieces] = cut(files_of_paths([str(path)], "code"), 1 << 40, split_files=False)
-    documents = read_documents(pieces, ReaderConfig(format="code", licence_version=version), Account())
+    documents = read_documents(pieces, ReaderConfig(format="code"), Account())
     documents = code_origin.CodeSource(code_origin.CodeSourceConfig()).run(documents)
     return list(code_origin.CodeLanguage(code_origin.CodeLanguageConfig()).run(documents))
 
 
-def judge_packages(folder: Path, version: Literal[1, 2]) -> list[Row]:
+def judge_packages(folder: Path) -> list[Row]:
     """Return the rows on files and packages, and print those that are wrongly kept or lost."""
     totals: Counter[str] = Counter()
     kept: Counter[str] = Counter()
     packages = sorted(folder.iterdir())
     for package in packages:
         rules = read_copyright(package / "copyright")
-        documents = read_archive(next(package.glob("*.orig.tar.*")), version)
+        documents = read_archive(next(package.glob("*.orig.tar.*")))
         verdicts = []
         for document in documents:
             path = document.metadata["path"]
@@ -140,12 +139,11 @@ def main() -> int:
     """Judge the texts and the packages."""
     parser = new_parser(__doc__)
     parser.add_argument("folder", type=Path, help="folder with texts/ and packages/")
-    parser.add_argument("--licence-version", type=int, choices=(1, 2), default=2, help="the reader's rules")
     options = parser.parse_args()
     if not all(any(options.folder.glob(each)) for each in ("texts/*.LICENSE", "packages/*/copyright")):
         parser.error(f"{options.folder} must have texts/*.LICENSE and packages/NAME/copyright")
-    rows = judge_texts(options.folder / "texts", options.licence_version)
-    rows += judge_packages(options.folder / "packages", options.licence_version)
+    rows = judge_texts(options.folder / "texts")
+    rows += judge_packages(options.folder / "packages")
     return report("licences", rows, table=True)
 
 

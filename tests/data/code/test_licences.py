@@ -129,11 +129,10 @@ def comment(text):
         "Use is governed by the Valley Source License in the LICENSE file.",
     ],
 )
-def test_unrecognized_licence_terms_add_licenseref_unknown_from_licence_version_2(text):
+def test_unrecognized_licence_terms_add_licenseref_unknown(text):
     files = {"LICENSE": text, "package.json": '{"license": "ISC"}'}
     assert FolderLicences(files).find("a.c").licence == "ISC AND LicenseRef-unknown"
     assert find_file_licence(comment(text), "ISC") == "ISC AND LicenseRef-unknown"
-    assert FolderLicences(files, 1).find("a.c").licence == find_file_licence(comment(text), "ISC", 1) == "ISC"
 
 
 @pytest.mark.parametrize("text", ["", "Copyright 2020 Ann. All rights reserved."])
@@ -189,10 +188,9 @@ def test_minhash_signatures_can_ignore_licence_headers():
 
 
 @pytest.mark.parametrize("name", ["code", "stack-v2"])
-def test_code_recipes_use_licence_version_2_and_their_own_allowed_licences(name, tmp_path):
+def test_code_recipes_use_their_own_allowed_licences(name, tmp_path):
     (tmp_path / "a.py").write_text("x = 1")
     configs = {job.name: job.config for job in recipes.load_recipe(name, [f"inputs.code={tmp_path}"]).jobs}
-    assert configs["filter"]["reader"]["licence_version"] == 2
     assert configs["signatures"].get("skip_licence_headers", False) == (name == "code")
     [block] = [each for each in configs["filter"]["blocks"] if each["kind"] == "code_licence"]
     difference = set(PERMISSIVE) ^ set(block.get("licences", PERMISSIVE))
@@ -234,7 +232,7 @@ def test_fully_dropped_repositories_are_reported_even_if_their_rows_are_interlea
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     [pieces] = cut(files_of_paths([str(path)], "code"), 1 << 40, split_files=False)
     block = CodeLicence(CodeLicenceConfig())
-    list(block.run(read_documents(pieces, ReaderConfig(format="code", licence_version=2), Account())))
+    list(block.run(read_documents(pieces, ReaderConfig(format="code"), Account())))
     counters = Counters()
     block.tally.write(counters, "code_licence")
     warning, table = protection_figures("filter", counters.values, is_complete=True)

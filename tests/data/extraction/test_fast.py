@@ -6,12 +6,12 @@ import pytest
 from fast_pages import FIRST, MENU, SECOND, STORIES, THIRD, around, blocks_of, page
 from resiliparse.parse.html import HTMLTree
 
-from tokenmill.data.extraction.fast.features import NUM_FEATURES, describe
+from tokenmill.data.extraction.fast.context import NUM_ALL_FEATURES
 from tokenmill.data.extraction.fast.markup import word_groups
 from tokenmill.data.extraction.fast.names import GROUPS, names
 from tokenmill.data.extraction.fast.network import network_inputs, network_scores, read_network
 from tokenmill.data.extraction.fast.scan import scan
-from tokenmill.data.extraction.fast.text import NETWORK_PATH, TREES_PATH, main_text
+from tokenmill.data.extraction.fast.text import WEIGHTS, describe_blocks, main_text
 from tokenmill.data.extraction.fast.trees import read_forest
 
 
@@ -117,14 +117,14 @@ def test_words_in_html_class_names_map_to_their_feature_groups(text, expected):
 
 
 def test_fast_extractor_models_match_the_current_number_of_features():
-    assert read_forest(TREES_PATH.read_text()).columns.max() == NUM_FEATURES - 1
-    inputs = network_inputs(np.zeros((1, NUM_FEATURES), np.float32))
-    assert len(read_network(NETWORK_PATH.read_text()).weights) == inputs.shape[1]
+    assert read_forest((WEIGHTS / "2" / "trees.txt").read_text()).columns.max() == NUM_ALL_FEATURES - 1
+    inputs = network_inputs(np.zeros((1, NUM_ALL_FEATURES), np.float32))
+    assert len(read_network((WEIGHTS / "2" / "network.txt").read_text()).weights) == inputs.shape[1]
 
 
 def test_fast_extractor_network_kernel_matches_numpy_matmul():
-    network = read_network(NETWORK_PATH.read_text())
-    features = describe(scan(around("")))
+    network = read_network((WEIGHTS / "2" / "network.txt").read_text())
+    features = describe_blocks(scan(around("")))
     expected = np.maximum(network_inputs(features) @ network.weights + network.biases, 0) @ network.output
     assert network_scores(network, features) == pytest.approx(expected, abs=1e-4)
 

@@ -208,19 +208,10 @@ def test_prose_in_a_pre_element_is_not_fenced_as_code():
     assert written(f"<pre>{letter}</pre>") == letter
 
 
-@pytest.mark.not_quick
-def test_fast_extractor_version_1_output_is_unchanged():
-    middle = f"<p>{EXTRA} 10<sup>6</sup><span hidden>x</span></p><pre>a\n b</pre><ol><li>{EXTRA}</ol>"
-    assert (
-        main_text(around(middle), version=1) == f"{FIRST}\n{SECOND}\n{EXTRA} 106x\na\n b\n- {EXTRA}\n{THIRD}"
-    )
-
-
-@pytest.mark.parametrize(("version", "digest"), [(1, "09c8c33eebf11555"), (2, "0199d70c9357aeb1")])
-def test_fast_extractor_weights_of_each_version_match_their_checksum(version, digest):
-    paths = sorted((WEIGHTS / str(version)).iterdir())
+def test_fast_extractor_weights_match_the_checksum_of_their_version():
+    paths = sorted((WEIGHTS / "2").iterdir())
     lines = [line for path in paths for line in path.read_bytes().splitlines() if not line.startswith(b"#")]
-    assert hashlib.sha256(b"".join(lines)).hexdigest()[:16] == digest
+    assert hashlib.sha256(b"".join(lines)).hexdigest()[:16] == "0199d70c9357aeb1"
 
 
 def test_fast_extractor_keeps_a_label_that_precedes_an_empty_paragraph():

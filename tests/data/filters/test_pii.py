@@ -10,7 +10,9 @@ from tokenmill.data.filters.pii import Pii, PiiConfig, emails, is_public
 from tokenmill.errors import ConfigError
 
 E, A, P = "<E>", "<A>", "<P>"
-CONFIG = PiiConfig(phones=True, email_replacements=(E,), address_replacements=(A,), phone_replacements=(P,))
+CONFIG = PiiConfig(
+    version=1, phones=True, email_replacements=(E,), address_replacements=(A,), phone_replacements=(P,)
+)
 
 
 @pytest.mark.parametrize(
@@ -42,7 +44,7 @@ def test_pii_block_replaces_personal_data(text: str, wanted: str) -> None:
 
 
 def test_pii_replacement_is_deterministic_per_value_and_idempotent() -> None:
-    config = PiiConfig(phones=True)
+    config = PiiConfig(version=1, phones=True)
     texts = [
         f"user{i}@example.net wrote from 9.9.9.{i} or 212-555-{i:04}; USER{i}@example.net" for i in range(99)
     ]
@@ -67,9 +69,11 @@ def test_pii_replacement_is_deterministic_per_value_and_idempotent() -> None:
 def test_pii_block_leaves_disabled_categories_unchanged() -> None:
     text = "a@example.net 8.8.8.8 10.0.0.1 212-555-1234"
     document = Document(id="a", text=text)
-    Pii(PiiConfig(emails=False, addresses=False)).judge(document)
+    Pii(PiiConfig(version=1, emails=False, addresses=False)).judge(document)
     assert document.text == text
-    Pii(PiiConfig(emails=False, public_addresses_only=False, address_replacements=(A,))).judge(document)
+    Pii(PiiConfig(version=1, emails=False, public_addresses_only=False, address_replacements=(A,))).judge(
+        document
+    )
     assert document.text == f"a@example.net {A} {A} 212-555-1234"
 
 
@@ -99,5 +103,5 @@ def test_pii_config_rejects_an_empty_replacement_list() -> None:
 @pytest.mark.parametrize(("most", "reason"), [(-1, None), (2, None), (1, "too_much_personal_data")])
 def test_pii_block_drops_documents_with_more_than_max_found_matches(most: int, reason: str | None) -> None:
     document = Document(id="a", text="ann@example.net or 8.8.8.8")
-    assert Pii(PiiConfig(max_found=most)).judge(document) == reason
-    assert Pii(PiiConfig(max_found=0)).judge(Document(id="b", text="nothing")) is None
+    assert Pii(PiiConfig(version=1, max_found=most)).judge(document) == reason
+    assert Pii(PiiConfig(version=1, max_found=0)).judge(Document(id="b", text="nothing")) is None

@@ -1,4 +1,4 @@
-"""Version 2 of the PII rules."""
+"""The PII rules that judge a match by its context."""
 
 import gzip
 import ipaddress
@@ -9,7 +9,8 @@ import pytest
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig
-from tokenmill.data.filters.pii_rules import find_cards, find_ipv6
+from tokenmill.data.filters.pii_numbers import find_cards, find_digit_runs
+from tokenmill.data.filters.pii_rules import find_ipv6
 from tokenmill.errors import ConfigError
 
 MARKS = {f"{kind}_replacements": ("#",) for kind in ("email", "address", "ipv6", "card")}
@@ -28,7 +29,7 @@ CARDS = [
 
 def cleaned(text, **options):
     document = Document(id="a", text=text)
-    return Pii(PiiConfig(**{"version": 2, **MARKS, **options})).judge(document) or document.text
+    return Pii(PiiConfig(**{**MARKS, **options})).judge(document) or document.text
 
 
 @pytest.mark.parametrize(
@@ -102,27 +103,29 @@ def test_pii_rules_find_no_card_numbers_in_a_table_of_numbers():
     draw = random.Random(0)
     for label in ("", "row "):
         rows = (label + " ".join(str(draw.randrange(2000, 7000)) for _ in range(4)) for _ in range(2000))
-        assert not list(find_cards("\n".join(rows)))
+        text = "\n".join(rows)
+        assert not list(find_cards(text, find_digit_runs(text)))
 
 
 def test_pii_rules_find_no_cards_or_ipv6_addresses_in_real_code_and_formulas(shared_data):
     for name in ("code/code", "text/latex_math", "text/wikitext2_valid"):
         with gzip.open(f"{shared_data}/{name}.jsonl.gz") as lines:
             text = "\n".join(json.loads(line)["text"] for line in lines)
-        assert [text[start:end] for start, end in (*find_cards(text), *find_ipv6(text))] == []
+        spans = [*find_cards(text, find_digit_runs(text)), *find_ipv6(text)]
+        assert [text[start:end] for start, end in spans] == []
 
 
 def test_pii_in_code_option_keeps_the_match_or_drops_the_document():
     text = "`ann@mail.org` ann@mail.org"
     assert cleaned(text, in_code="keep", max_found=1) == "`ann@mail.org` #"
     assert cleaned(text, in_code="drop") == "personal_data_in_code"
-    with pytest.raises(ConfigError, match="version: 2"):
-        PiiConfig(in_code="drop")
+    with pytest.raises(ConfigError, match="version: 4"):
+        PiiConfig(version=1, in_code="drop")
 
 
-def test_pii_version_2_finds_nothing_new_in_a_second_pass():
+def test_pii_finds_nothing_new_in_a_second_pass():
     document = Document(id="a", text=f"ann@mail.org 81.2.69.142 2a02:6b8::2:242 card {CARDS[0]}")
-    block = Pii(PiiConfig(version=2, public_addresses_only=False))
+    block = Pii(PiiConfig(public_addresses_only=False))
     for _ in range(2):
         block.judge(document)
         assert block.tally.events == {"emails": 1, "addresses": 2, "cards": 1}
@@ -130,5 +133,5 @@ def test_pii_version_2_finds_nothing_new_in_a_second_pass():
 
 def test_pii_version_1_output_is_unchanged():
     document = Document(id="a", text=f"vue@3.4.21 `8.8.8.8` 2a02:6b8::2:242 card {CARDS[0]}")
-    Pii(PiiConfig(email_replacements=("#",), address_replacements=("#",))).judge(document)
+    Pii(PiiConfig(version=1, email_replacements=("#",), address_replacements=("#",))).judge(document)
     assert document.text == f"# `#` 2a02:6b8::2:242 card {CARDS[0]}"

@@ -1,4 +1,4 @@
-"""Versions 3 and 4 of the PII rules, and whole source files."""
+"""The international PII rules, and whole source files."""
 
 import ast
 import unicodedata
@@ -77,11 +77,8 @@ def cleaned(text, url="", language="", **options):
         ("", "iban: # bitte", "de89 3704 0044 0532 0130 00"),
     ],
 )
-@pytest.mark.parametrize("version", [3, 4])
-def test_international_pii_rules_replace_only_the_value_and_keep_the_surrounding_text(
-    language, frame, value, version
-):
-    assert cleaned(frame.replace("#", value), language=language, version=version) == frame
+def test_international_pii_rules_replace_only_the_value_and_keep_the_surrounding_text(language, frame, value):
+    assert cleaned(frame.replace("#", value), language=language) == frame
 
 
 @pytest.mark.not_quick
@@ -107,17 +104,15 @@ def test_international_pii_rules_replace_only_the_value_and_keep_the_surrounding
         "```\nsleep(212-736-5000)\nphone = '212-555-0123'\niban = 'DE89370400440532013000'\n```",
     ],
 )
-@pytest.mark.parametrize("version", [3, 4])
-def test_pii_rules_leave_numbers_that_are_not_personal_data_unchanged(text, language, version):
-    assert cleaned(text, language=language, version=version) == text
+def test_pii_rules_leave_numbers_that_are_not_personal_data_unchanged(text, language):
+    assert cleaned(text, language=language) == text
 
 
 @pytest.mark.parametrize(
     "text", ["Kontakt: Hauptstr. 12 10115 Berlin", "Tel Aviv 6100000", "Es gilt für 04103 - 04357 Leipzig."]
 )
-@pytest.mark.parametrize("version", [3, 4])
-def test_pii_rules_do_not_mistake_german_postcodes_for_phone_numbers(text, version):
-    assert cleaned(text, language="de", version=version) == text
+def test_pii_rules_do_not_mistake_german_postcodes_for_phone_numbers(text):
+    assert cleaned(text, language="de") == text
 
 
 @pytest.mark.parametrize(
@@ -134,9 +129,8 @@ def test_pii_rules_do_not_mistake_german_postcodes_for_phone_numbers(text, versi
         "The ratio was 3.194 (0.900-11.332)",
     ],
 )
-def test_plain_figures_are_mistaken_for_phone_numbers_only_by_pii_version_3(text):
+def test_plain_figures_are_not_mistaken_for_phone_numbers(text):
     assert cleaned(text, language="en") == text
-    assert cleaned(text, language="en", version=3) != text
 
 
 @pytest.mark.parametrize(
@@ -158,7 +152,6 @@ def test_plain_figures_are_mistaken_for_phone_numbers_only_by_pii_version_3(text
 def test_pii_value_is_replaced_at_every_occurrence_in_a_source_file(frame, value):
     options = {"source_code": True, "language": "en", "ipv6_replacements": ("#",)}
     assert cleaned(frame.replace("#", value), **options) == frame
-    assert cleaned(frame.replace("#", value), version=3, **options).count("#") == 1
 
 
 @pytest.mark.parametrize(
@@ -258,13 +251,6 @@ def test_pii_version_4_finds_nothing_new_in_a_second_pass():
         assert block.tally.events == {"emails": 1, "ibans": 1, "cards": 1, "phones": 2}
 
 
-def test_pii_version_2_does_not_apply_the_international_rules():
-    text = f"Tel. 030 901820, {IBANS[0]}, card {CARDS[0]}, иван@почта.рф"
-    document = Document("a", text)
-    Pii(PiiConfig(version=2, phones=True)).judge(document)
-    assert document.text == text
-
-
 SOURCE = r'''
 """Written by ADDRESS."""
 # Author: Ann <ADDRESS>
@@ -276,10 +262,9 @@ card = 5019717010103742
 '''
 
 
-@pytest.mark.parametrize("version", [2, 3, 4])
-def test_pii_in_a_source_file_is_replaced_without_breaking_the_code(version):
+def test_pii_in_a_source_file_is_replaced_without_breaking_the_code():
     document = Document("a", SOURCE.replace("ADDRESS", "ann.lee@mail.de"))
-    config = PiiConfig(version=version, source_code=True, phones=True, email_replacements=("<EMAIL>",))
+    config = PiiConfig(source_code=True, phones=True, email_replacements=("<EMAIL>",))
     assert Pii(config).judge(document) is None
     assert document.text == SOURCE.replace("ADDRESS", "<EMAIL>")
     ast.parse(document.text)
@@ -294,12 +279,12 @@ def test_phone_card_and_iban_numbers_in_code_strings_and_comments_are_replaced()
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"version": 3, "phone_regions": ("de",)}, r"\[DE\]"),
-        ({"version": 3, "phone_regions": ("UK",)}, r"\[GB\]"),
-        ({"version": 2, "phone_regions": ("DE",)}, "version: 3"),
-        ({"version": 3, "phone_regions": ("DE",)}, "phones: true"),
-        ({"source_code": True}, "version: 2"),
-        ({"version": 3, "source_code": True, "email_replacements": ('"',)}, "would break a string"),
+        ({"phone_regions": ("de",)}, r"\[DE\]"),
+        ({"phone_regions": ("UK",)}, r"\[GB\]"),
+        ({"version": 1, "phone_regions": ("DE",)}, "version: 4"),
+        ({"phone_regions": ("DE",)}, "phones: true"),
+        ({"version": 1, "source_code": True}, "version: 4"),
+        ({"source_code": True, "email_replacements": ('"',)}, "would break a string"),
     ],
 )
 def test_invalid_pii_options_are_rejected(options, message):

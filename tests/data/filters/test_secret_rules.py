@@ -7,7 +7,6 @@ from tokenmill.config import yaml_values
 from tokenmill.data.document import Document
 from tokenmill.data.filters.secrets import Secrets, SecretsConfig
 from tokenmill.data.pipeline import BLOCKS, PipelineConfig
-from tokenmill.errors import ConfigError
 
 VALUE = "Zq8vLw2RtY7pXk4mNb9c"
 LINE = "MIIEvQIBADANBgkqhkiG9w0B" + VALUE + VALUE[::-1]
@@ -16,7 +15,7 @@ BEGIN, END = (f"-----{word} RSA PRIVATE KEY-----" for word in ("BEGIN", "END"))
 
 def redact(path: str, text: str) -> str:
     document = Document(id=path, text=text)
-    Secrets(SecretsConfig(version=2, action="replace", replacement="REDACTED")).judge(document)
+    Secrets(SecretsConfig(action="replace", replacement="REDACTED")).judge(document)
     return document.text
 
 
@@ -130,11 +129,6 @@ def test_private_key_is_redacted_and_the_surrounding_code_still_parses(source):
     assert len(ast.parse(text).body) == 2
 
 
-def test_secrets_scanner_option_is_rejected_in_version_1():
-    with pytest.raises(ConfigError, match="version 1"):
-        SecretsConfig(scanner=True)
-
-
 def test_stack_v2_recipe_redacts_passwords_and_emails_but_not_the_matmul_operator():
     [job] = [job for job in recipes.load_recipe("stack-v2", need_inputs=False).jobs if job.name == "redact"]
     code = "y = q@k.T + x@self.weight  # needs vue@3.4.21\n"
@@ -144,12 +138,11 @@ def test_stack_v2_recipe_redacts_passwords_and_emails_but_not_the_matmul_operato
     assert document.text == f'{code}dbPassword = "<KEY>"  # <EMAIL>\n'
 
 
-@pytest.mark.parametrize(("version", "second"), [(2, "tr0ub4dor7"), (3, "#")])
-def test_a_short_password_is_replaced_in_every_string_that_equals_it(version, second):
+def test_a_short_password_is_replaced_in_every_string_that_equals_it():
     frame = 'password = "{}"\ncheck("ann", "{}", tr0ub4dor7)'
     document = Document("a.py", frame.format("tr0ub4dor7", "tr0ub4dor7"))
-    Secrets(SecretsConfig(version=version, action="replace", replacement="#")).judge(document)
-    assert document.text == frame.format("#", second)
+    Secrets(SecretsConfig(action="replace", replacement="#")).judge(document)
+    assert document.text == frame.format("#", "#")
 
 
 def test_token_directly_after_an_escape_is_replaced():

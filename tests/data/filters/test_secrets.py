@@ -30,7 +30,8 @@ def test_each_kind_of_secret_is_detected_and_can_be_replaced(kind: str, secret: 
     assert document.text == text
     block = Secrets(SecretsConfig(action="replace"))
     assert block.judge(document) is None
-    assert document.text == "first line\nvalue = <SECRET>\nlast line"
+    redacted = KEY.replace(LETTERS, "<SECRET>") if kind == "private_key" else "<SECRET>"
+    assert document.text == f"first line\nvalue = {redacted}\nlast line"
     assert block.tally.events == {f"found/{kind}": 1}
 
 

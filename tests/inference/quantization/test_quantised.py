@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from training_programs import one_world
 
 from tokenmill.errors import ConfigError
 from tokenmill.inference.configs import EngineConfig

@@ -47,7 +47,6 @@ from tools.lib.program import Row, new_parser, new_row, report, shared_data, tim
 from tokenmill.config.values import Place
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
-from tokenmill.data.extraction.fast import NEWEST_VERSION
 from tokenmill.data.filters.language import Language, LanguageConfig
 from tokenmill.data.filters.page_language import PageLanguage, PageLanguageConfig
 
@@ -96,8 +95,6 @@ def main() -> int:
         rows.append(lost_to_page_language(answers["fast"], pages))
         answers["fast"].texts = held_out_texts(label_pages(pages), options.folds)
         rows += [time_beside(options.before, pages)] if options.before else []
-        first = ours("fast", [page for page in pages if page.group in OTHER_TYPES], version=1)
-        peers["version 1"] = first
     for name, results in answers.items():
         rows += show(f"ours: {name}", results, pages, has_limits=name == "best")
     for name in options.peers:
@@ -117,9 +114,9 @@ def main() -> int:
     return report("extraction_score", rows, table=True, allow_empty=True)
 
 
-def ours(name: Any, pages: Sequence[Page], version: Any = NEWEST_VERSION) -> Answers:
+def ours(name: Any, pages: Sequence[Page]) -> Answers:
     """Texts of our block, with the time of the process that works for it."""
-    block = Extract(ExtractConfig(extractor=name, version=version))
+    block = Extract(ExtractConfig(extractor=name))
     block.judge(Document(id="", text="<p>warm</p>"))
     block.tally.seconds = 0.0
     texts = {page.id: "" for page in pages}

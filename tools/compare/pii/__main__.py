@@ -16,8 +16,6 @@ IBAN and card with its context, for reading; that file holds personal data.
 ContentMine/ami, UCDenver-ccp/CRAFT and petermr/dictionary on GitHub. Their markup gives the authors' numbers,
 and says that a replacement in a reference is wrong. --matches lists the other replacements as "undecided".
 These count as wrong, until a copy of that file, with "phone" in place of that word, is given as --labels.
-
-The peer of a row is version 3 of the rules.
 """
 
 import sys
@@ -26,7 +24,6 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
 
 import phonenumbers
 from phonenumbers import PhoneNumberFormat, PhoneNumberType
@@ -38,13 +35,11 @@ from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig
 from tokenmill.data.filters.pii_numbers import find_cards, find_digit_runs, find_ibans
 from tokenmill.data.filters.pii_phones import PhoneFinder
-from tokenmill.data.filters.pii_phones_v3 import Version3PhoneFinder
 
 WITH_CUE = ("Call us at # before noon.", "You can reach Maria on #.", "The office (phone: #) opens in May.")
 WITHOUT_CUE = ("Maria is on # until Friday.", "For tickets, try #.", "The shop (#) opens in May.")
 MIN_RECALL = 0.95
 MAX_WRONG_SHARE = 0.05
-FINDERS = {3: Version3PhoneFinder, 4: PhoneFinder}
 HOSTILE = {
     "digits": "7",
     "figures": "12 345 6789 0 ",
@@ -67,15 +62,13 @@ def list_examples(form: int) -> Iterator[tuple[str, str]]:
                 yield region, phonenumbers.format_number(number, form)
 
 
-def measure_recall(
-    frames: Sequence[str], told: str, form: int = PhoneNumberFormat.NATIONAL, version: Literal[3, 4] = 4
-) -> float:
+def measure_recall(frames: Sequence[str], told: str, form: int = PhoneNumberFormat.NATIONAL) -> float:
     """Share of the examples that are replaced exactly."""
     found = []
     for region, number in list_examples(form):
         regions = (region,) if told == "phone_regions" else ()
         url = f"https://site.{region.lower()}/" if told == "the URL" else ""
-        block = Pii(PiiConfig(version=version, phones=True, phone_regions=regions, phone_replacements=("#",)))
+        block = Pii(PiiConfig(phones=True, phone_regions=regions, phone_replacements=("#",)))
         for frame in frames:
             document = Document("a", frame.replace("#", number), url)
             block.judge(document)
@@ -89,8 +82,7 @@ def recall_rows() -> Iterator[Row]:
         for name, frames in (("with", WITH_CUE), ("without", WITHOUT_CUE)):
             limit = {"at_least": MIN_RECALL} if name == "with" and told != "nothing" else {}
             work = f"national numbers {name} a cue, region from {told}"
-            peer = round(measure_recall(frames, told, version=3), 3)
-            yield new_row(work, measure_recall(frames, told), "recall", 3, peer=peer, **limit)
+            yield new_row(work, measure_recall(frames, told), "recall", 3, **limit)
     recall = measure_recall(WITH_CUE + WITHOUT_CUE, "nothing", PhoneNumberFormat.INTERNATIONAL)
     yield new_row("international numbers, region from nothing", recall, "recall", 3, at_least=MIN_RECALL)
 
@@ -107,14 +99,14 @@ def list_matches(documents: Sequence[Document]) -> Iterator[tuple[str, str, str]
                 yield kind, document.metadata["language"], quote(text, start, end)
 
 
-def find_phones(document: Document, version: int) -> list[Span]:
-    """The telephone numbers of a document by a version of the rules."""
-    return list(FINDERS[version](()).find(document, document.text, find_digit_runs(document.text)))
+def find_phones(document: Document) -> list[Span]:
+    """The telephone numbers of a document."""
+    return list(PhoneFinder(()).find(document, document.text, find_digit_runs(document.text)))
 
 
-def judge_article(article: Article, version: int) -> Iterator[tuple[str, Span]]:
+def judge_article(article: Article) -> Iterator[tuple[str, Span]]:
     """Each replacement with its label, then each number of an author as "found" or "missed"."""
-    spans = find_phones(Document(article.name, article.text, metadata={"language": "en"}), version)
+    spans = find_phones(Document(article.name, article.text, metadata={"language": "en"}))
     for span in spans:
         yield article.label(span), span
     for start, end in sorted(article.phones):
@@ -127,16 +119,15 @@ def article_rows(folder: Path, matches: Path | None, labels: Path | None) -> Ite
     paths = sorted(folder.glob("**/*.*xml"))
     labelled = labels.read_text(encoding="utf-8").splitlines() if labels else []
     phones = {line.split("\t")[2] for line in labelled if line.startswith("phone\t")}
-    counts: dict[int, Counter[str]] = {version: Counter() for version in FINDERS}
+    count: Counter[str] = Counter()
     lines = []
     for article in map(Article, paths):
-        for version, count in counts.items():
-            for marked, (start, end) in judge_article(article, version):
-                place = f"{article.name}:{start}-{end}"
-                label = "phone" if marked == "undecided" and place in phones else marked
-                count[label] += 1
-                lines.append(f"{label}\tversion {version}\t{place}\t{quote(article.text, start, end)}\n")
-    if not counts[4]["found"] + counts[4]["missed"]:
+        for marked, (start, end) in judge_article(article):
+            place = f"{article.name}:{start}-{end}"
+            label = "phone" if marked == "undecided" and place in phones else marked
+            count[label] += 1
+            lines.append(f"{label}\t{place}\t{quote(article.text, start, end)}\n")
+    if not count["found"] + count["missed"]:
         sys.exit(f"--articles: {folder} holds no JATS file with an author's telephone number")
     if matches:
         matches.write_text("".join(sorted(lines)), encoding="utf-8")
@@ -149,31 +140,10 @@ def article_rows(folder: Path, matches: Path | None, labels: Path | None) -> Ite
         ),
         ("authors' numbers that are replaced whole", ("found",), "missed", {"at_least": MIN_RECALL}),
     ):
-        for version, count in counts.items():
-            number = sum(count[label] for label in part)
-            total = number + count[rest]
-            work = f"{len(paths)} articles, version {version}, {name} ({number} of {total})"
-            yield new_row(work, number / max(total, 1), "share", 3, **(limit if version == 4 else {}))
-
-
-def compare_on_pages(pages: Sequence[Document]) -> Iterator[Row]:
-    """Recall of numbers as people write them: those that version 3 finds on pages, nearly all real."""
-    old, new = (
-        {page.text[start:end]: page for page in pages for start, end in find_phones(page, version)}
-        for version in FINDERS
-    )
-    work = f"the {len(old)} distinct numbers of version 3 on whole pages"
-    yield new_row(work, len(old.keys() & new) / len(old), "recall", 3, at_least=MIN_RECALL)
-    for frame in WITH_CUE:
-        start = frame.index("#")
-        found: Counter[int] = Counter()
-        for number, page in old.items():
-            sentence = replace(page, text=frame.replace("#", number))
-            found.update(
-                each for each in FINDERS if (start, start + len(number)) in find_phones(sentence, each)
-            )
-        peer = round(found[3] / len(old), 3)
-        yield new_row(f"these in {frame!r}", found[4] / len(old), "recall", 3, at_least=MIN_RECALL, peer=peer)
+        number = sum(count[label] for label in part)
+        total = number + count[rest]
+        work = f"{len(paths)} articles, {name} ({number} of {total})"
+        yield new_row(work, number / max(total, 1), "share", 3, **limit)
 
 
 def quote(text: str, start: int, end: int) -> str:
@@ -194,9 +164,9 @@ def time_block(config: PiiConfig, documents: Sequence[Document]) -> float:
 
 
 def speed_rows(documents: Sequence[Document]) -> Iterator[Row]:
-    """The time on real pages beside the earlier versions, and its growth on hostile text."""
+    """The time on real pages, and its growth on hostile text."""
     megabytes = sum(document.num_bytes for document in documents) / 1e6
-    for rules in (PiiConfig(version=2), PiiConfig(version=3), PiiConfig(version=4)):
+    for rules in (PiiConfig(version=1), PiiConfig(version=4)):
         for phones in (False, True):
             seconds = time_block(replace(rules, phones=phones), documents)
             yield new_row(f"version {rules.version}, phones: {phones}", 1e3 * seconds / megabytes, "ms/MB", 1)
@@ -226,7 +196,6 @@ def main() -> int:
         sys.exit(f"--data: {options.data} holds no crawl-data")
     rows = list(recall_rows())
     texts = read_texts(options.data)
-    rows += compare_on_pages(texts["whole pages"])
     lines = []
     for name, documents in texts.items():
         matches = sorted(list_matches(documents))

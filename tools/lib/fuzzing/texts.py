@@ -70,7 +70,7 @@ def filters(folder: Path) -> Target:
 
 def pii(folder: Path) -> Target:
     """No text that follows an address keeps it from being replaced, and no line is lost."""
-    blocks = [Pii(PiiConfig(version=version, phones=True)) for version in (1, 2, 3, 4)]
+    blocks = [Pii(PiiConfig(version=version, phones=True)) for version in (1, 4)]
 
     def parse(data: bytes) -> None:
         text = "Write to kim.novak@valley.net today.\n\n" + data.decode(errors="replace")

@@ -93,17 +93,8 @@ def _find_children(schema: Schema, value: Any, definitions: Schema) -> dict[str,
     if value is ABSENT and isinstance(schema.get("default"), Mapping):
         # The owner of a config may give it other defaults than those of its class.
         fields |= {key: fields[key] | {"default": item} for key, item in schema["default"].items() if fields}
-    if written:
-        fields = {key: _with_default_for(written, field) for key, field in fields.items()}
     fields |= {key: _find_other_field(mapping, key) for key in written if key not in fields}
     return {key: (field, written.get(key, ABSENT)) for key, field in fields.items()}
-
-
-def _with_default_for(written: Mapping[str, Any], field: Schema) -> Schema:
-    """Return a key's schema with the default that applies given its sibling values ``written``."""
-    if field.get("x-default-with", {}).items() <= written.items():
-        return field
-    return field | {"default": field["x-default-else"]}
 
 
 def _find_other_field(mapping: Schema, key: str) -> Schema:
@@ -135,7 +126,7 @@ def _name_items(items: list[Any]) -> dict[str, Any]:
 
 
 def list_members(schema: Schema) -> list[Schema]:
-    """Return the members of a union schema, without references and deprecated names."""
+    """Return the members of a union schema, without references and hidden members."""
     if "anyOf" not in schema:
         return [schema]
     return [

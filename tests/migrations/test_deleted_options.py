@@ -1,0 +1,42 @@
+"""Stored configs that name a deleted option, value or block version get today's form."""
+
+import pytest
+
+from tokenmill.config.values import build, plain
+from tokenmill.data.extract import ExtractConfig
+from tokenmill.data.filters.consent import RobotsTxtConfig
+from tokenmill.data.filters.pii import PiiConfig
+from tokenmill.data.filters.secrets import SecretsConfig
+from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.evaluation.grading.sandbox import SandboxConfig
+from tokenmill.migrations.options import upgrade_options
+from tokenmill.migrations.records import upgrade_definition
+from tokenmill.training.parallel_config import ParallelConfig
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        ({"shard_optimizer": True}, ParallelConfig()),
+        ({"shard_optimizer": False}, ParallelConfig(sharding="none")),
+        ({"isolation": "best"}, SandboxConfig()),
+        ({}, PiiConfig(version=1)),
+        ({"version": 3}, PiiConfig(version=4)),
+        ({}, SecretsConfig()),
+        ({"version": 2}, SecretsConfig()),
+        ({}, ExtractConfig(extractor="fast")),
+        ({}, RobotsTxtConfig()),
+        ({"licence_version": 2}, ReaderConfig(format="code")),
+    ],
+)
+def test_stored_section_is_converted_wherever_it_is_nested(stored, expected):
+    section = {key: value for key, value in plain(expected).items() if key not in ("version", "sharding")}
+    job = upgrade_definition({"entry": "mine.run", "config": {"parts": [section | stored]}})
+    assert job["config"] == {"parts": [plain(expected)]}
+    assert build(type(expected), job["config"]["parts"][0], "job") == expected
+    assert upgrade_definition(job) == job
+
+
+def test_custom_options_with_the_same_names_are_left_alone():
+    config = {"shard_optimizer": False, "isolation": "best", "step": {"kind": "extract", "version": 1}}
+    assert upgrade_options(config) == config
