@@ -3,12 +3,11 @@
 # one (docs/guide/slurm.md). `tokenmill schema site --comment` prints a first line with which editors check the keys.
 #
 #   tokenmill plan quickstart --run-dir /scratch/me/quickstart --site example ...
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 
 partition: cpu            # where jobs without GPUs run; the cluster's default if left out
 gpu_partition: gpu        # where jobs with GPUs run; `partition` if left out
 gpu_type: ""              # such as a100; any if empty
-#tokenmill>=0.8 hardware: h100  # the GPUs, for estimates and budgets: a name in configs/hardware, or a file
+hardware: h100  # the GPUs, for estimates and budgets: a name in configs/hardware, or a file
 account: my_group         # who is charged
 qos: normal
 constraint: ""            # node features that jobs need, as in sbatch --constraint

@@ -1,6 +1,5 @@
 # Jean Zay (IDRIS), with its H100 nodes. NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: http://www.idris.fr/en/docs/jean-zay/slurm/slurm_partitions_cpu and slurm_partitions_gpu
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 flags:
   hint: nomultithread
   mem: ""                   # memory follows from the cores, so a task asks for as many as its memory takes
@@ -20,7 +19,7 @@ gpu_jobs:
   setup: [module load arch/h100]
   cores_per_node: 96
   gpus_per_node: 4
-  #tokenmill>=0.8 hardware: h100  # of gpu_p6 only; other partitions have V100s or A100s
+  hardware: h100  # of gpu_p6 only; other partitions have V100s or A100s
 controllers:
   partition: prepost        # its hours are not charged
   max_time_seconds: 72_000

@@ -1,7 +1,6 @@
 # Leonardo (CINECA). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace the accounts by those of
 # `saldo -b`.
 # Source: job scripts that its users have published. Compare it with https://docs.hpc.cineca.it/hpc/leonardo.html
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 max_time_seconds: 86_400
 poll_seconds: 30
 cpu_jobs:
@@ -14,7 +13,7 @@ gpu_jobs:
   account: project
   cores_per_node: 32
   gpus_per_node: 4
-  #tokenmill>=0.8 hardware: a100-64gb
+  hardware: a100-64gb
   memory_bytes_per_node: 510_000_000_000
 controllers:
   partition: lrd_all_serial # on login nodes, which can reach a webhook

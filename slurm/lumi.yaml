@@ -1,7 +1,6 @@
 # LUMI (EuroHPC, CSC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.lumi-supercomputer.eu/runjobs/scheduled-jobs/partitions/ and runjobs/lumi_env/billing/
 # Its GPUs are AMD's: they need the ROCm build of torch, with which tokenmill has not been tested.
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 account: project
 poll_seconds: 30
 scratch_in_memory: true     # /tmp counts against a job's memory
@@ -26,7 +25,7 @@ gpu_jobs:
   max_jobs: 200
   cores_per_node: 56
   gpus_per_node: 8          # SLURM counts each half of an MI250X
-  #tokenmill>=0.8 hardware: mi250x  # describes one half
+  hardware: mi250x  # describes one half
   memory_bytes_per_node: 515_000_000_000
   billing_weights: {node: 4}    # GPU-hours
 controllers: &small

@@ -1,7 +1,6 @@
 # Perlmutter (NERSC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.nersc.gov/jobs/policy/ and systems/perlmutter/architecture
 # NERSC chooses the partition from QOS and constraint, so this file has to describe the nodes.
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 qos: regular
 max_time_seconds: 172_800
 whole_nodes: true
@@ -17,13 +16,13 @@ gpu_jobs:
   constraint: gpu
   cores_per_node: 64
   gpus_per_node: 4
-  #tokenmill>=0.8 hardware: a100-40gb  # one node in seven has 80 GB, but a job cannot count on those
+  hardware: a100-40gb  # one node in seven has 80 GB, but a job cannot count on those
   memory_bytes_per_node: 240_000_000_000
 controllers:
   qos: shared               # billed by its share of the node's 256 threads
   whole_nodes: false
   billing_weights: {cpu: 0.00390625}
-#tokenmill>=0.8 sections:
-#tokenmill>=0.8   hbm80g:  # --set jobs.train.resources.section=hbm80g, where `train` is the job's name
-#tokenmill>=0.8     constraint: gpu&hbm80g
-#tokenmill>=0.8     hardware: a100
+sections:
+  hbm80g:  # --set jobs.train.resources.section=hbm80g, where `train` is the job's name
+    constraint: gpu&hbm80g
+    hardware: a100

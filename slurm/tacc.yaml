@@ -1,6 +1,5 @@
 # Vista (TACC). NOT RUN THERE: see docs/reference/clusters.md. Copy it, and replace `project`.
 # Source: https://docs.tacc.utexas.edu/hpc/vista/#running
-# A line that begins with `#tokenmill>=0.8` is a setting, which only earlier releases take for a comment.
 account: project
 whole_nodes: true
 max_jobs: 20
@@ -20,6 +19,6 @@ gpu_jobs:
   partition: gh             # up to 64 nodes a job
   cores_per_node: 72
   gpus_per_node: 1
-  #tokenmill>=0.8 hardware: gh200-single
+  hardware: gh200-single
   memory_bytes_per_node: 116_000_000_000
   billing_weights: {node: 1}

@@ -3,7 +3,6 @@
 import json
 import shlex
 import shutil
-import zipfile
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -144,13 +143,6 @@ def test_resume_reuses_saved_sbatch_options_and_the_frozen_code_of_the_run(fake_
     later = set(Path("run").rglob("*.sbatch")) - first
     assert {has_options(path.read_text(), account="other", reservation="") for path in later} == {True}
 
-    [archive] = Path("run/code").glob("tokenmill-*.zip")
-    archive.unlink()
-    with zipfile.ZipFile(archive, "w") as older:
-        older.writestr("tokenmill/__init__.py", "")
-    with pytest.raises(ConfigError, match="resume run --update-code --qos=low"):
-        use_frozen_code("run", PlacementOptions(qos="low"), "resume")
-
 
 @pytest.mark.parametrize(
     ("flag", "same", "other"),
@@ -272,25 +264,6 @@ def test_gres_conflict_check_uses_the_tasks_per_node_of_the_batch_script(shape, 
     job = replace(GANG, resources=replace(GANG.resources, tasks_per_node=8))
     site = Site(name="lab", flags={**shape, "gres": f"gpu:{gpus}"})
     assert len(describe_conflicts([job], site)) == num_warnings
-
-
-@pytest.mark.parametrize(
-    ("text", "key"),
-    [
-        ("variables: {A: '${B%/}'}", "variables.A"),
-        ("gpu_jobs: {python: $UNSET/python}", "gpu_jobs.python"),
-        ("max_time_seconds: 12h", "max_time_seconds"),
-        ("flags: {mem_per_cpu: 2G}", "flags.mem_per_cpu"),
-        ("{setup: [source $HOME/a], max_time_seconds: 3600, flags: {qos: a}}", ""),
-    ],
-)
-def test_resume_warns_of_site_settings_that_older_frozen_code_reads_differently(text, key, monkeypatch):
-    warnings = []
-    monkeypatch.setattr("tokenmill.api.placement.warn_once", warnings.append)
-    monkeypatch.setattr("tokenmill.api.placement.lacks_module", lambda *_: True)
-    Path("lab.yaml").write_text(text)
-    use_frozen_code("run", PlacementOptions(site="lab.yaml"), "resume")
-    assert [key in line and "--update-code" in line for line in warnings] == ([True] if key else [])
 
 
 @pytest.mark.not_quick

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 __all__ = ["GitError", "affected_tests", "changed_files"]
 
 _IMPORT_ROOTS = ("src/", "tests/support/", "tests/fake_slurm/")
-_AFFECT_ALL = {"pyproject.toml", "constraints.txt", "src/tokenmill/moved.txt"}
+_AFFECT_ALL = {"pyproject.toml", "constraints.txt"}
 _BLOCK_LIST = "src/tokenmill/data/builtin_blocks.py"
 _FILTERS = "src/tokenmill/data/filters/"
 _CLI = "src/tokenmill/cli/"

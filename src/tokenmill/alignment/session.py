@@ -49,7 +49,6 @@ from tokenmill.training.checkpointing.tokenizer_files import find_tokenizer_file
 from tokenmill.training.compute_settings import compute_settings
 from tokenmill.training.first_step.job import JobCheck
 from tokenmill.training.gang import connect
-from tokenmill.training.planning.fitting import usable_bytes
 from tokenmill.training.planning.job_start import GpuLimits, gather_gpu_limits, record_options
 from tokenmill.training.planning.out_of_memory import MemoryChoice, guarding_memory
 from tokenmill.training.torch_setup import allow_varying_sizes
@@ -357,9 +356,7 @@ def fit_job(
     if not fit.fits:
         raise refusal(requested, fit, is_gang=is_gang)
     if requested.work.num_learnt:  # only a training job resumes from checkpoints
-        # A job started by a release without this record had assumed AdamW, and read no hardware file.
-        former = replace(requested, optimizer="adamw")
-        record_options(task, fit.options(), lambda: choose(former, usable_bytes(gpus.memory_bytes)).options())
+        record_options(task, fit.options())
     return fit, MemoryChoice(
         gpus=gpus,
         plan_peak=lambda limit_bytes: choose(requested, limit_bytes).peak.total,

@@ -14,12 +14,14 @@ from tokenmill.api.options import print_warning
 from tokenmill.api.placement import PlacementOptions, load_placed_site, make_executor, read_placement, site_of
 from tokenmill.api.removal.starting import refuse_changed_runs
 from tokenmill.api.run_secrets import with_secrets
-from tokenmill.errors import IdentityError, InputChangedError, TokenmillError
+from tokenmill.backends.queues import queue_access
+from tokenmill.errors import IdentityError, InputChangedError, TokenmillError, VersionError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import MeasuresAllocation
 from tokenmill.executors.control.changed_requests import list_unchanged_jobs, refuse_replaced_scripts
 from tokenmill.executors.control.driver_lock import refuse_live_driver
 from tokenmill.executors.control.partners import find_partner_refusal
+from tokenmill.executors.control.takeover import refuse_other_release
 from tokenmill.executors.frozen.modules import UserModules
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.estimate import problem_text
@@ -151,6 +153,8 @@ def _check_folder_contents(request: RunRequest, executor: Executor, check: RunCh
     with check.collecting():
         _check_live_driver(request, check)
     with check.collecting():
+        _check_other_release(request, executor, check)
+    with check.collecting():
         refuse_replaced_scripts(request.run_url, lay_out(request.recipe, request.run_url), executor)
 
 
@@ -162,6 +166,16 @@ def _check_live_driver(request: RunRequest, check: RunCheck) -> None:
         if not request.is_dry_run:
             raise
         check.notes.append(f"{error.what} ({error.got}), so the command can start only after it has ended")
+
+
+def _check_other_release(request: RunRequest, executor: Executor, check: RunCheck) -> None:
+    """Refuse to take over from queued jobs of another release. A dry run only notes them."""
+    try:
+        refuse_other_release(request.run_url, queue_access(executor), needs_answer=executor.queues)
+    except VersionError as error:
+        if not request.is_dry_run:
+            raise
+        check.notes.append(f"{error.what}; {error.fix}")
 
 
 def _check_this_machine(request: RunRequest, executor: Executor, check: RunCheck) -> None:

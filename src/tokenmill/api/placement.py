@@ -5,8 +5,7 @@ file that describes a cluster. Nearly every command that starts or manages a run
 placement is saved in the run folder, so that ``resume``, ``status`` and ``cancel`` use the same executor
 without being given the options again.
 
-A run on SLURM executes *frozen code*, a snapshot of tokenmill and the user's modules. That snapshot may be
-from an earlier release, which does not know newer options.
+A run on SLURM executes *frozen code*, a snapshot of tokenmill and the user's modules.
 """
 
 import inspect
@@ -33,11 +32,10 @@ from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.executors.control.code_updates import restart_frozen
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.executors.frozen.snapshot import lacks_module, site_folders
+from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.references.named_files import load_hardware, named_files
 from tokenmill.executors.sites import command_line, gpus
-from tokenmill.executors.sites.conflicts import describe_older_reading
 from tokenmill.executors.sites.site import DefaultSite, Site, site_file_values
 from tokenmill.executors.sites.user_settings import with_user_settings
 from tokenmill.executors.task_process import redactor
@@ -615,46 +613,14 @@ def use_frozen_code(run_dir: str, placement: PlacementOptions, command: str) -> 
     """Restart the command under the run's snapshot of the code, if the run is on SLURM.
 
     Nothing happens if this process already uses that snapshot.
-
-    Raises:
-        ConfigError: the snapshot is from a release that lacks one of the given options.
     """
-    flags = []
-    for name, value in placement.sbatch_options.items():
-        if isinstance(value, bool):
-            flags.append(_as_flag(name if value else f"no_{name}"))
-        else:
-            flags.append(f"{_as_flag(name)}={value}")
-    # A snapshot that lacks the module which implements an option is older than that option.
-    lacks_option = bool(flags) and lacks_module(run_dir, command_line.__name__)
-    if placement.dependency is not None and lacks_module(run_dir, set_dependency.__module__):
-        flags.append(f"--dependency={placement.dependency}")
-        lacks_option = True
-    if lacks_option:
-        raise ConfigError(
-            "the run's frozen code is from a release that does not have this option",
-            where=shlex.join(flags),
-            fix=f"{shlex.join(['tokenmill', 'resume', run_dir, '--update-code', *flags])}, "
-            "or write the value into the site's file",
-        )
     if placement.site:
         # Pass the absolute path, since the site may be a file in the checkout that the frozen code cannot
         # find.
         site = storage.absolute(recipes.find("site", placement.site, "slurm"))
-        _warn_of_older_code(run_dir, site)
         restart_frozen(run_dir, command, ["--site", site])
-    elif flags or placement.executor_name == _SLURM:
+    elif placement.sbatch_options or placement.executor_name == _SLURM:
         restart_frozen(run_dir, command)
-
-
-def _warn_of_older_code(run_dir: str, site: str) -> None:
-    """Warn if the run's frozen code interprets the site file differently from this release."""
-    clauses = describe_older_reading(yaml_values.load_yaml(site).mapping)
-    if clauses and lacks_module(run_dir, command_line.__name__):
-        warn_once(
-            f"{site}: the run's frozen code is from an earlier release, which {', and '.join(clauses)}. "
-            f"To use the current code: tokenmill resume {shlex.quote(run_dir)} --update-code"
-        )
 
 
 def _warn_of_queued_jobs(run_dir: str, placement: PlacementOptions) -> None:

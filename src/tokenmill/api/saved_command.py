@@ -23,8 +23,9 @@ from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.upgrades import load_for_run
-from tokenmill.run_folder.files.paths import find_run, is_run, locate_run_file
+from tokenmill.run_folder.files.paths import find_run, is_run
 from tokenmill.run_folder.files.places import Relocator
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reading import find_original, read_first_paths, read_run
@@ -117,7 +118,7 @@ def read_moved_command(run_dir: str) -> SavedCommand | None:
 
 def _relocate(saved: SavedCommand, run_dir: str) -> SavedCommand:
     """Return a saved command with its paths updated for a run or project that was moved or copied."""
-    relocator = Relocator(run_dir, storage.read_json(locate_run_file(run_dir)).get("place"))
+    relocator = Relocator(run_dir, read_run_file(run_dir).get("place"))
     recipe = read_run(run_dir)["recipe"]
     inputs = [url for urls in recipe["inputs"].values() for url in urls]
     working_dir = relocator.move_along(saved.working_dir)

@@ -122,8 +122,7 @@ class TokenmillCommand(TyperCommand):
         for note in line.list_notes():
             print_warning(note)
         if sys.argv[1:2] == [self.name]:
-            # These arguments may be passed on to a run's frozen code, and an earlier release knows no
-            # aliases.
+            # These arguments may be passed on to a run's frozen code.
             sys.argv[2:] = line.words()
         try:
             return super().parse_args(ctx, line.words())

@@ -44,18 +44,17 @@ from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.datatrove.script_end import raise_if_script_unfinished
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.trust import confirm_remote_modules, confirm_run
-from tokenmill.executors.frozen.snapshot import lacks_module
+from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import choose_step, open_history, parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
 from tokenmill.recipes.flags.allocation import FILL_FLAG
 from tokenmill.recipes.flags.resources import COUNTS
 from tokenmill.recipes.flags.standard import find_standard_name
-from tokenmill.run_folder import history
 from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
-from tokenmill.run_folder.output_request import OutputRequest, read_output_request
+from tokenmill.run_folder.output_request import read_output_request
 from tokenmill.run_folder.quota.intermediates import with_release
 from tokenmill.run_folder.reading import read_run
 from tokenmill.storage.names import PICKLES
@@ -76,7 +75,6 @@ _OTHER_LENGTH_OPTIONS = (
 """Other flags and config keys that set the total length of a training run."""
 _MODE_OPTIONS = ("dry_run", "smoke_test", "details", "keep_old_inputs", "use_new_inputs")
 """The options of ``ResumeOptions`` that belong to ``RunMode``."""
-_REQUEUE_MODULE = "tokenmill.backends.slurm.allocation.requeue"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,14 +137,17 @@ def resume(
     options = asdict(placement)
     update_code = options.pop("update_code", False)  # it is not saved for later commands
     overrides = parse_overrides(options.pop("overrides", None))
-    _refuse_increments(overrides)
+    from_step = options.pop("from_step", None)
     mode_options = {name: options.pop(name, False) for name in _MODE_OPTIONS}
     mode = RunMode(detach=detach, controller=controller, **mode_options)
     dry_run = mode.dry_run
+    if not update_code and not dry_run and has_other_release(run_dir):
+        _hand_over_as_typed(run_dir, PlacementOptions(**options))
+    _refuse_increments(overrides)
     _drop_unusable_fill_flag(run_dir)
-    resumption = _read_resumption(options.pop("from_step", None))
+    resumption = _read_resumption(from_step)
     if overrides:
-        # This raises if the run has no saved command. Its frozen code may not know the option then.
+        # This raises if the run has no saved command.
         read_command(run_dir)
     run_placement = load_placement(run_dir, PlacementOptions(**options))
 
@@ -155,13 +156,9 @@ def resume(
     overrides = [*flag_overrides, *overrides]
     resumption = replace(resumption, given=_list_jobs_with_resume_input(overrides))
 
-    # A run on SLURM continues under its frozen code, so check that this code understands the request.
+    # A run on SLURM continues under its frozen code.
     if not update_code and not dry_run:
-        _check_frozen_code(run_dir, overrides, resumption)
-        if mode.use_new_inputs:
-            _refuse_if_frozen_code_lacks("--use-new-inputs", run_dir)
-        _pass_output_to_frozen_code(run_dir)
-        _check_frozen_requeue(run_dir, run_placement)
+        _pass_output_to_frozen_code()
         use_frozen_code(run_dir, run_placement, "resume")
 
     # Load the run with its changes, and drive it.
@@ -216,29 +213,21 @@ def _write_output(run: RecipeRun, output: Output) -> None:
         )
 
 
-def _pass_output_to_frozen_code(run_dir: str) -> None:
+def _hand_over_as_typed(run_dir: str, placement: PlacementOptions) -> None:
+    """Restart the command under the run's frozen release, which then interprets the options itself.
+
+    This returns if the run does not continue on SLURM.
+    """
+    if sys.argv[1:2] == ["resume"]:
+        sys.argv[1:] = current_line().typed[1:]
+        use_frozen_code(run_dir, load_placement(run_dir, placement), "resume")
+
+
+def _pass_output_to_frozen_code() -> None:
     """Put ``--output FILE`` back into ``sys.argv``, in case the command restarts under frozen code."""
     line = current_line()
-    if not line.output_file:
-        return
-    _refuse_if_frozen_code_lacks("--output", run_dir)
-    if sys.argv[1:2] == ["resume"]:
+    if line.output_file and sys.argv[1:2] == ["resume"]:
         sys.argv[2:2] = [f"--output={line.output_file}", f"--keep-columns={str(line.keeps_columns).lower()}"]
-
-
-def _refuse_if_frozen_code_lacks(option: str, run_dir: str) -> None:
-    """Refuse an option that ``resume`` has had since 0.7.0, if the run's frozen code is older."""
-    if lacks_module(run_dir, OutputRequest.__module__):  # this module came with the same release
-        what = f"the run's frozen code is from a release whose `resume` does not take {option}"
-        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
-
-
-def _check_frozen_requeue(run_dir: str, placement: PlacementOptions) -> None:
-    """Refuse ``--requeue`` in an allocation if a site hands the command to frozen code that ignores it."""
-    needs_requeue = placement.requeue and placement.executor_name == "allocation"
-    if needs_requeue and placement.site and lacks_module(run_dir, _REQUEUE_MODULE):
-        what = "the run's frozen code is from a release that does not requeue an allocation"
-        raise ConfigError(what, where=run_dir, fix="add --update-code to this command")
 
 
 def _refuse_step_name(run_dir: str) -> None:
@@ -280,31 +269,6 @@ def _list_jobs_with_resume_input(overrides: Sequence[str]) -> tuple[str, ...]:
     # The path of such an override is ("jobs", JOB, "inputs", RESUME_INPUT).
     paths = [override.path for override in parse_overrides(overrides)]
     return tuple(str(path[1]) for path in paths if path[2:] == ("inputs", RESUME_INPUT))
-
-
-def _check_frozen_code(run_dir: str, overrides: Sequence[Override], resumption: Resumption) -> None:
-    """Refuse changes to a training job whose frozen code is from an older release.
-
-    That code lacks some options, and restarts the training from the beginning after most other changes.
-    """
-    has_old_code = lacks_module(run_dir, history.__name__)
-    kinds = read_kinds(read_run(run_dir)) if has_old_code else {}
-    training_jobs = [name for name, kind in kinds.items() if kind.is_training]
-    # The overridden keys of the training jobs, without their prefix ("jobs", JOB).
-    paths = [
-        override.path[2:]
-        for override in overrides
-        if override.path[0] == "jobs" and override.path[1] in training_jobs
-    ]
-    fix = "add --update-code to this command"
-    sets_newer_option = any(path[-1:] in (("stop_at_step",), (RESUME_INPUT,)) for path in paths)
-    if training_jobs and (sets_newer_option or resumption.from_step is not None):
-        what = "the run's frozen code is from a release that does not have this option"
-        raise ConfigError(what, where=run_dir, fix=fix)
-    changes_config = any(path[:1] == ("config",) for path in paths)
-    if changes_config:
-        what = "the run's frozen code is from a release that restarts training after most config changes"
-        raise ConfigError(what, where=run_dir, fix=fix)
 
 
 def _without_earlier_stops(recipe: Recipe, overrides: Sequence[str]) -> Recipe:
@@ -360,7 +324,7 @@ def _resolve_flags(
 
         overrides = spare_finished_trainings(overrides, storage.absolute(run_dir))
     if sys.argv[1:2] == ["resume"]:
-        # The command may start again under the run's frozen code, which may know only --set.
+        # The command may start again under the run's frozen code, and the flags have left sys.argv.
         sys.argv[2:2] = [word for override in overrides for word in ("--set", override)]
     return overrides
 

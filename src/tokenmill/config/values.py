@@ -37,6 +37,7 @@ from tokenmill.base.environment import use_variable, variable
 from tokenmill.base.installer import install_hint
 from tokenmill.base.quantities import Quantity, classify_field, parse_duration, parse_size
 from tokenmill.errors import ConfigError, FixScope, MissingExtraError
+from tokenmill.migrations.entries import current_entry
 
 T = TypeVar("T")
 Path = tuple[str, ...]
@@ -625,7 +626,7 @@ def load_entry(
         ConfigError: no such module or function, or its config is not annotated with a dataclass.
         MissingExtraError: an optional package that the entry imports is not installed.
     """
-    module_name, _, name = entry.rpartition(".")
+    module_name, _, name = current_entry(entry).rpartition(".")
     if not all(module_name.split(".")) or entry.count(".") > _MAX_PACKAGE_DEPTH:
         raise ConfigError(
             "the job's entry is not a valid function name",

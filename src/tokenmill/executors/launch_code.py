@@ -7,7 +7,6 @@ executor keeps a ``LaunchCode`` to locate that snapshot when it builds batch scr
 from tokenmill.executors.frozen.snapshot import FrozenCode, Snapshot, read_frozen, snapshot_path
 from tokenmill.executors.launch import Launch
 from tokenmill.executors.sites.site import Site
-from tokenmill.moved import current_name
 from tokenmill.run_folder.changes import record_modules
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -34,16 +33,6 @@ class LaunchCode:
             snapshot = Snapshot(launch.recipe.in_order(), self._site, run_url)
             self._previewed = (launch.recipe, snapshot.record)
         return snapshot_path(run_url, self._previewed[1])
-
-    def has_module(self, launch: Launch, module: str) -> bool:
-        """Return whether a launch's snapshot contains a tokenmill module, which an old snapshot may lack."""
-        run_url = launch.folder.run_url
-        frozen = read_frozen(run_url) if launch.recipe is None else None
-        if frozen is None:
-            return True
-        # The module may have moved, so look for it under both the given name and its current name.
-        suffixes = tuple(f"/{name.replace('.', '/')}.py" for name in (module, current_name(module)))
-        return any(path.endswith(suffixes) for path in frozen.files)
 
     def record(self, launch: Launch) -> None:
         """Record in the job's folder which versions of the user's modules the job starts with."""

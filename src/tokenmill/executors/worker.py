@@ -43,7 +43,7 @@ from tokenmill.executors.task_process import (
 )
 from tokenmill.run_folder.files.logs import uploading_logs
 from tokenmill.run_folder.files.paths import has_manifest
-from tokenmill.run_folder.files.versions import check_code, read_driver_version
+from tokenmill.run_folder.files.versions import check_code
 from tokenmill.run_folder.jobs.job import Shard
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -258,7 +258,7 @@ def check_version(folder: JobFolder) -> None:
     """Raise ``VersionError`` if another version or build of tokenmill launched the job."""
     if loader.active_snapshot():  # the launch itself chose this snapshot, so the code is the right one
         return
-    driver_version = read_driver_version(folder.record)
+    driver_version = folder.record["tokenmill"]
     if driver_version != tokenmill.__version__:
         raise VersionError(
             "this worker runs a different tokenmill version than the command that launched it",

@@ -1,5 +1,6 @@
 """The built-in entry functions that have moved, whose old names are in stored runs and in users' recipes."""
 
+from collections.abc import Mapping
 from typing import Any
 
 _RENAMED = {
@@ -55,6 +56,19 @@ def entry_in_digests(entry: str) -> str:
     'tokenmill.inference.batch.run'
     """
     return _FIRST_NAMES.get(current_entry(entry), entry)
+
+
+def list_old_entries() -> dict[str, str]:
+    """Return today's name of each entry that has moved, by its old name."""
+    return dict(_CURRENT_NAMES)
+
+
+def rename_entries(jobs: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return the unchecked jobs of a recipe file, with today's name of each entry."""
+    return {
+        name: rename_entry(dict(job)) if isinstance(job.get("entry"), str) else job
+        for name, job in jobs.items()
+    }
 
 
 def rename_entry(definition: dict[str, Any]) -> dict[str, Any]:

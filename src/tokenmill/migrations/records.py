@@ -43,7 +43,11 @@ def upgrade_job_record(record: Mapping[str, Any]) -> dict[str, Any]:
     """Return today's form of the content of ``job.yaml``. Damage is left for the caller to report."""
     if not _is_definition(record.get("job")):
         return dict(record)
-    return {**record, "job": upgrade_definition(record["job"])}
+    upgraded = {**record, "job": upgrade_definition(record["job"])}
+    # For the frozen workers of releases up to 0.4, later drivers wrote 0.1.0, and their own version here.
+    if "driver_version" in upgraded:
+        upgraded["tokenmill"] = upgraded.pop("driver_version")
+    return upgraded
 
 
 def upgrade_run(run: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,8 +7,8 @@ jobs keep their results. An *edit* is the digest of an input, a model or code th
 is hashed too (see ``references.edits``).
 
 ``lay_out`` computes the identities and writes nothing, so commands such as ``plan`` use it as well as the
-driver. Many helpers here make an existing job keep its identity after its run was moved or tokenmill was
-upgraded. The driver then stores the jobs with ``write_run``.
+driver. An existing job keeps its identity after its run was moved, and after an upgrade of tokenmill has
+changed how the job is written. The driver then stores the jobs with ``write_run``.
 """
 
 import contextlib
@@ -22,18 +22,21 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import tokenmill
-from tokenmill import moved, storage
+from tokenmill import storage
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, IdentityError, TokenmillError
+from tokenmill.migrations.entries import entry_in_digests
 from tokenmill.run_folder.files.paths import (
     find_run,
     is_job,
     is_run,
     locate_job_folder,
     locate_run_file,
-    name_job,
+    split_job_url,
 )
 from tokenmill.run_folder.files.places import describe_place, replace_paths
 from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.option_files import find_option_files
 from tokenmill.run_folder.jobs.ports import (
     RESUME_INPUT,
@@ -48,11 +51,8 @@ from tokenmill.run_folder.reading import (
     find_original,
     folders_of,
     list_job_folders,
-    read_first_paths,
     read_run,
 )
-from tokenmill.run_folder.record.fields import EarlierJob
-from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_input_urls
 from tokenmill.storage.names import OBJECTS, PICKLES, RECORD_JSON, RUN_JSON
 
@@ -105,32 +105,28 @@ class Node:
 
 def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
     """Return the node of each job of a recipe by name, in topological order. Nothing is written."""
+    run = read_run(run_url) if is_run(run_url) else {}
+    first_paths = run.get("first_paths", {})
+    trusted = _find_trusted_identities(run, run_url)
     nodes: dict[str, Node] = {}
-    earlier_jobs = read_record(run_url).earlier_jobs
-    first_paths = read_first_paths(run_url)
+    identities: dict[str, str] = {}
     for job in recipe.in_order():
-        # Collect the source and the identity of each input. The digests of edits are hashed like inputs.
-        sources: dict[str, Source] = {}
         edits = _select_edits(recipe, job, first_paths)
-        input_identities = dict(edits)
-        for name, reference in job.inputs.items():
-            parent, _, port = reference.partition(".")
-            if parent in nodes:
-                sources[name] = Source(folder=nodes[parent].folder.url, port=port)
-                input_identities[name] = f"{nodes[parent].identity}.{port}"
-                continue
-            source = source_of(recipe, reference)
-            if source:  # an optional input that was not given has no source
-                sources[name] = source
-            input_identities[name] = "\n".join(_list_identity_parts(recipe, reference, first_paths))
-        identify = functools.partial(_identify, input_identities=input_identities, first_paths=first_paths)
+        identify = functools.partial(
+            _identify,
+            # The digests of edits are hashed like inputs.
+            input_identities=edits | _identify_inputs(recipe, job, identities, first_paths),
+            first_paths=first_paths,
+            trusted=trusted.get(job.name, {}),
+        )
+        sources = _find_sources(recipe, job, nodes)
         # If the run already has this job, restore the values that it started with, so that it keeps
         # its folder.
-        resolved = _with_earlier_values(job, identify, earlier_jobs)
-        resolved = _with_earlier_branch(resolved, identify, run_url)
+        resolved = _with_earlier_branch(job, identify, run_url)
         if resolved.branched_from:  # the branch is past the checkpoint of this input, which may be deleted
             sources.pop(RESUME_INPUT, None)
         identity = identify(resolved)
+        identities[job.name] = identity
         folder = JobFolder(locate_job_folder(run_url, _name_folder(job, identity)))
         resolved = _with_recorded_division(resolved, folder)
         nodes[job.name] = Node(
@@ -142,6 +138,75 @@ def lay_out(recipe: Recipe, run_url: str) -> dict[str, Node]:
             edits=edits,
         )
     return nodes
+
+
+def _find_sources(recipe: Recipe, job: Job, nodes: Mapping[str, Node]) -> dict[str, Source]:
+    """Return the source of each input of a job, given the nodes of the jobs before it."""
+    sources = {}
+    for name, reference in job.inputs.items():
+        parent, _, port = reference.partition(".")
+        if parent in nodes:
+            sources[name] = Source(folder=nodes[parent].folder.url, port=port)
+        elif source := source_of(recipe, reference):  # an optional input that was not given has no source
+            sources[name] = source
+    return sources
+
+
+def _identify_inputs(
+    recipe: Recipe, job: Job, identities: Mapping[str, str], first_paths: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the text that represents each input in a job's identity, given its parents' ``identities``."""
+    texts = {}
+    for name, reference in job.inputs.items():
+        parent, _, port = reference.partition(".")
+        if parent in identities:
+            texts[name] = f"{identities[parent]}.{port}"
+        else:
+            texts[name] = "\n".join(_list_identity_parts(recipe, reference, first_paths))
+    return texts
+
+
+def _find_trusted_identities(run: Mapping[str, Any], run_url: str) -> dict[str, dict[str, str]]:
+    """Return the recorded identities that differ from the hashes of their jobs, by job name and by hash.
+
+    A migration may change a stored job's options, and with them its hash. The job's identity is trusted: a
+    job with the same hash gets that identity, and so the folder with the finished work. ``write_run`` stores
+    the result, so the folder is also found after the user has changed an option and changed it back.
+
+    Args:
+        run: the content of run.json, or an empty mapping for a new run.
+        run_url: the run's folder.
+    """
+    trusted = {name: dict(by_hash) for name, by_hash in run.get("trusted_identities", {}).items()}
+    if "recipe" not in run or run.get("tokenmill") == tokenmill.__version__:
+        return trusted
+    recipe = build(Recipe, run["recipe"], locate_run_file(run_url))
+    kinds = read_kinds(run)
+    first_paths = run.get("first_paths", {})
+    identities = {row["name"]: row["identity"] for row in run["jobs"]}
+    folder_names = {_name_folder(job, identities[job.name]) for job in recipe.jobs}
+    for recorded_job in recipe.jobs:
+        job = replace(recorded_job, declared_kind=kinds[recorded_job.name])
+        identity = identities[job.name]
+        edits = _select_edits(recipe, job, first_paths)
+        input_identities = edits | _identify_inputs(recipe, job, identities, first_paths)
+        digest = _identify(job, input_identities, first_paths, trusted={})
+        folder_url = locate_job_folder(run_url, _name_folder(job, identity))
+        if digest != identity and not _reads_replaced_job(folder_url, job, folder_names):
+            trusted.setdefault(job.name, {})[digest] = identity
+    return trusted
+
+
+def _reads_replaced_job(folder_url: str, job: Job, current_folder_names: Collection[str]) -> bool:
+    """Return whether a job has read a folder of a parent that has since been replaced by another.
+
+    This can happen to a job that ``write_run`` has kept in the run, although the recipe lacked it.
+    """
+    with contextlib.suppress(TokenmillError):  # `verify` reports a damaged record
+        sources = JobFolder(folder_url).record["sources"]
+        urls = [source["folder"] for name, source in sources.items() if "." in job.inputs.get(name, "")]
+        return any(split_job_url(url).folder_name not in current_folder_names for url in urls if url)
+    return False
 
 
 def _select_edits(recipe: Recipe, job: Job, first_paths: Mapping[str, str]) -> dict[str, str]:
@@ -200,8 +265,8 @@ def _with_earlier_branch(job: Job, identify: Callable[[Job], str], run_url: str)
 def _with_recorded_division(job: Job, folder: JobFolder) -> Job:
     """Return the job with the ``Division`` (its rule for splitting work into shards) that it started with.
 
-    A repair or a repetition then writes the same files. A job from an earlier release has no division, and
-    its queued tasks may run code that cannot split the work.
+    A repair or a repetition then writes the same files. A job that was recorded without a division keeps
+    its shards too.
     """
     if not job.declared_kind or not job.declared_kind.division:
         return job
@@ -217,10 +282,13 @@ def _with_recorded_division(job: Job, folder: JobFolder) -> Job:
     return job
 
 
-def _identify(job: Job, input_identities: Mapping[str, str], first_paths: Mapping[str, str]) -> str:
+def _identify(
+    job: Job, input_identities: Mapping[str, str], first_paths: Mapping[str, str], trusted: Mapping[str, str]
+) -> str:
     """Return a job's identity, using the original path of each input that has moved with the run.
 
-    ``first_paths`` maps the current path of such an input to its original path.
+    ``first_paths`` maps the current path of such an input to its original path. ``trusted`` maps a hash to
+    the identity that the run has recorded for it.
     """
     if first_paths and job.kind.role == "publication":
         # Map the paths in both directions. Publishing from a copied run into the original's folder is a
@@ -228,46 +296,12 @@ def _identify(job: Job, input_identities: Mapping[str, str], first_paths: Mappin
         first_paths = {**{first: path for path, first in first_paths.items()}, **first_paths}
     if first_paths:
         job = replace(job, config=replace_paths(job.config, first_paths))
-    return identity_of(job, input_identities)
+    digest = identity_of(job, input_identities)
+    return trusted.get(digest, digest)
 
 
 def _name_folder(job: Job, identity: str) -> str:
     return f"{job.name}-{identity[:10]}"
-
-
-def _with_earlier_values(job: Job, identify: Callable[[Job], str], earlier: Mapping[str, EarlierJob]) -> Job:
-    """Return the job with the defaults and shard sizes that an earlier release gave it.
-
-    ``earlier`` has these values by job folder name. They are used only if they lead to that folder again,
-    which means that nothing else about the job has changed.
-    """
-    earlier_folders = {name: values for name, values in earlier.items() if name_job(name) == job.name}
-    if not earlier_folders:
-        return job
-    matches_without_old_sizes = _name_folder(job, identify(job)) in earlier_folders
-    for name, values in earlier_folders.items():
-        # Use the old shard sizes only for the values that the recipe leaves unset.
-        old_sizes: dict[str, Any] = {
-            key: size for key, size in values.shard_sizes.items() if not getattr(job.sharding, key)
-        }
-        resized = job
-        if old_sizes and not matches_without_old_sizes:
-            resized = replace(job, sharding=replace(job.sharding, **old_sizes), workload=None, sized=())
-        # Try the job with the former defaults first, and then with today's defaults.
-        for candidate in (_with_former_defaults(resized, values), resized):
-            if candidate is not job and _name_folder(job, identify(candidate)) == name:
-                return candidate
-    return job
-
-
-def _with_former_defaults(job: Job, values: EarlierJob) -> Job:
-    """Return the job with the option defaults of an earlier release, if ``values`` asks for them."""
-    if not job.former_config or values.former_defaults == "none":
-        return job
-    has_only_new_options = all(job.config.get(key) == value for key, value in job.former_config.items())
-    if values.former_defaults == "all" or has_only_new_options:
-        return replace(job, config=job.former_config)
-    return job
 
 
 def source_of(recipe: Recipe, name: str) -> Source | None:
@@ -322,8 +356,8 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
     ranks = job.resources.tasks if job.layout == "gang" else 0
     options = select_identifying_options(job.entry, job.config)
     value = {
-        "entry": moved.first_name(job.entry),
-        "config": {key: _as_first_released(value) for key, value in options.items()},
+        "entry": entry_in_digests(job.entry),
+        "config": {key: _normalize_for_hash(value) for key, value in options.items()},
         "inputs": dict(input_identities),
         "layout": job.layout,
         "ranks": ranks,
@@ -336,9 +370,9 @@ def identity_of(job: Job, input_identities: Mapping[str, str]) -> str:
 
 def select_identifying_options(entry: str, config: Mapping[str, Any]) -> dict[str, object]:
     """Return the options of a job that are part of its identity."""
-    from tokenmill.compat.unrecorded.identities import ignores_diagnostic_options
-
-    ignored = (*DIAGNOSTIC_OPTIONS, *_METRIC_OPTIONS) if ignores_diagnostic_options(entry) else ()
+    # The entry's declared role cannot decide this, since an identity must not depend on an import.
+    is_alignment = entry.startswith("tokenmill.alignment.")
+    ignored = (*DIAGNOSTIC_OPTIONS, *_METRIC_OPTIONS) if is_alignment else ()
     options = {key: value for key, value in config.items() if key not in ignored}
     for name in list_consents(entry, config):
         section, _, key = name.rpartition(".")
@@ -362,18 +396,18 @@ def list_consents(entry: str, config: Mapping[str, object]) -> list[str]:
     return names
 
 
-def _as_first_released(value: object) -> object:
+def _normalize_for_hash(value: object) -> object:
     """Normalize a config value for hashing into a job's identity.
 
-    If the value is the definition of another job, its entry gets the name under which it was first released,
-    and options outside the identity are dropped. Any other value is returned unchanged.
+    If the value is the definition of another job, its entry gets the name that it has in digests, and options
+    outside the identity are dropped. Any other value is returned unchanged.
     """
     if not isinstance(value, Mapping):
         return value
     entry = value.get("entry")
     if not isinstance(entry, str):
         return value
-    definition = {**value, "entry": moved.first_name(entry)}
+    definition = {**value, "entry": entry_in_digests(entry)}
     config = value.get("config")
     if isinstance(config, Mapping):
         definition["config"] = select_identifying_options(entry, config)
@@ -447,20 +481,6 @@ def refuse_foreign_folder(run_url: str) -> None:
         )
 
 
-def _with_recorded_entry(node: Node) -> Node:
-    """Return the node with the entry name stored in its job folder, if the entry was renamed since.
-
-    Queued tasks and controllers run a frozen copy of the release that started the job, which knows only the
-    old name.
-    """
-    first_name = moved.first_name(node.job.entry)
-    if first_name == node.job.entry or not is_job(node.folder.url):
-        return node
-    recorded = node.folder.job.entry
-    is_same = moved.first_name(recorded) == first_name
-    return replace(node, job=replace(node.job, entry=recorded)) if is_same else node
-
-
 def _with_kind(node: Node) -> Node:
     """Return the node with its job's ``declared_kind`` filled in from the job's entry.
 
@@ -517,7 +537,8 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node], kept: Col
     refuse_foreign(recipe, run_url)
     url = locate_run_file(run_url)
     previous_run: dict[str, Any] = read_run(run_url) if storage.exists(url) else {"created": time.time()}
-    nodes = {name: _with_kind(_with_recorded_entry(node)) for name, node in nodes.items()}
+    trusted = _find_trusted_identities(previous_run, run_url)  # before the jobs' records are rewritten
+    nodes = {name: _with_kind(node) for name, node in nodes.items()}
     for node in nodes.values():
         node.folder.write_job(node.job, node.identity, node.sources, node.edits)
     rows = [
@@ -534,13 +555,12 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node], kept: Col
     if kept:
         rows = _merge_job_rows(previous_run["jobs"], rows, kept)
         recorded["jobs"] = _merge_job_rows(previous_run["recipe"]["jobs"], recorded["jobs"], kept)
-    # Earlier releases reject these two keys, so they are left out when they are unused.
     if recipe.budget is None:
         del recorded["budget"]
     if not recipe.edits:
         del recorded["edits"]
-    # The following values are stored outside the key "recipe", where queued tasks and controllers of earlier
-    # releases ignore them. A value that the recipe leaves unset is taken from the previous run.json.
+    # The following values are stored outside the key "recipe", since they outlast the command that gave them.
+    # A value that the recipe leaves unset is taken from the previous run.json.
     hardware = recorded.pop("hardware") or previous_run.get("hardware")
     site_hardware = recorded.pop("site_hardware")
     if site_hardware is None:
@@ -562,6 +582,7 @@ def write_run(recipe: Recipe, run_url: str, nodes: Mapping[str, Node], kept: Col
         "jobs": rows,
         **_describe_places(recipe, run_url, previous_run),
         **{key: digests for key, digests in _describe_contents(recipe, previous_run).items() if digests},
+        **({"trusted_identities": trusted} if trusted else {}),
         **({"hardware": hardware} if hardware else {}),
         **({"site_hardware": site_hardware} if site_hardware else {}),
         **({"tracking": tracking} if tracking else {}),

@@ -37,6 +37,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import InputError, StorageError, TokenmillError, VersionError
+from tokenmill.migrations.records import upgrade_job_record
 from tokenmill.run_folder.evidence.failures import final_failure
 from tokenmill.run_folder.evidence.records import UNKNOWN_LAUNCH, AttemptFailure, AttemptRecord, read_records
 from tokenmill.run_folder.files.commits import Commits
@@ -47,11 +48,11 @@ from tokenmill.run_folder.files.paths import (
     is_run,
     list_folder_names,
     locate_job_folder,
-    locate_run_file,
     split_job_url,
 )
 from tokenmill.run_folder.files.places import Relocator, describe_place, resolve_links
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.jobs.job import Job, Resources, Sharding, Tolerance
 from tokenmill.run_folder.jobs.kinds import read_kind
 from tokenmill.run_folder.jobs.plan import load_header
@@ -113,7 +114,7 @@ class JobRecords:
 
     @cached_property
     def record(self) -> dict[str, Any]:
-        """The parsed content of job.yaml.
+        """The content of job.yaml, in today's form.
 
         Raises:
             InputError: the file does not exist.
@@ -132,7 +133,7 @@ class JobRecords:
                 got=f"format {record.get('format')}",
                 fix="run it with the version of tokenmill that wrote it, or start a new run folder",
             )
-        return dict(record)
+        return upgrade_job_record(record)
 
     @cached_property
     def job(self) -> Job:
@@ -174,7 +175,7 @@ class JobRecords:
     def _keep_origin(self, record: dict[str, Any]) -> None:
         """Copy the job's initial format, run path and sources into its new ``record``."""
         record["first_format"] = self._first_format
-        # A plan of an earlier release does not record where the run was.
+        # A plan need not record where the run was.
         record["first_home"] = self.record.get("first_home", self.relocator.home)
         first_sources = self.record.get("first_sources", self.record["sources"])
         if first_sources != record["sources"]:
@@ -439,7 +440,7 @@ def _list_relatives(folder: JobRecords) -> Iterator[str]:
     runs = []
     if is_run(folder.run_url):
         runs.append(folder.run_url)
-        original = storage.read_json(locate_run_file(folder.run_url)).get("repeats")
+        original = read_run_file(folder.run_url).get("repeats")
         if original:
             runs.append(original)
     urls = [locate_job_folder(run_url, name) for run_url in runs for name in list_folder_names(run_url)]

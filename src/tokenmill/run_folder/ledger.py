@@ -106,7 +106,7 @@ class JobFolder(JobRecords):
         """
         record = {
             "format": FORMAT,
-            **build_version_keys(self.run_url),
+            **build_version_keys(),
             "revision": _REVISION,
             "identity": identity,
             "job": json.loads(storage.dump_json(job.recorded())),

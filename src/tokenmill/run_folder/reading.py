@@ -33,12 +33,12 @@ from tokenmill.run_folder.files.paths import (
     is_run,
     list_folder_names,
     locate_job_folder,
-    locate_run_file,
     name_job,
     parse_job_path,
     split_job_url,
 )
 from tokenmill.run_folder.files.places import Relocator, replace_paths
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.kinds import read_kinds
 from tokenmill.run_folder.jobs.sweep import recorded_sweep
@@ -46,7 +46,6 @@ from tokenmill.run_folder.leases import is_running
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.published import is_published_by
 from tokenmill.run_folder.record.stored import read_record
-from tokenmill.storage.names import RUN_JSON
 
 MAP = "map"
 """The name of the recipe that maps a function over inputs, and also of its first job."""
@@ -62,7 +61,7 @@ def read_run(run_url: str) -> dict[str, Any]:
     Raises:
         InputError: the folder is not a run.
     """
-    run = _read_run_file(run_url)
+    run = read_run_file(run_url)
     return _relocate(run, run_url) if "recipe" in run else run
 
 
@@ -142,19 +141,6 @@ def find_run_start(task: Task) -> float:
     return software[0].since if software else 0.0
 
 
-def _read_run_file(run_url: str) -> dict[str, Any]:
-    url = locate_run_file(run_url)
-    if not storage.exists(url):
-        raise InputError(
-            "no run was found in this folder",
-            where=run_url,
-            expected=RUN_JSON,
-            fix="check the path, or start a run with tokenmill run RECIPE --run-dir FOLDER; "
-            "`tokenmill recipes` lists the recipes",
-        )
-    return dict(storage.read_json(url))
-
-
 def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
     """Return the current folder of each job of a run by name, in topological order.
 
@@ -164,7 +150,7 @@ def folders_of(run_url: str, job: str = "") -> dict[str, JobFolder]:
         InputError: the folder is not a run.
         ConfigError: the run has no job named ``job``.
     """
-    folder_paths = {row["name"]: row["folder"] for row in _read_run_file(run_url)["jobs"]}
+    folder_paths = {row["name"]: row["folder"] for row in read_run_file(run_url)["jobs"]}
     if job and job not in folder_paths:
         raise unknown("job", job, folder_paths, run_url)
     absolute_run_url = storage.absolute(run_url)
@@ -253,7 +239,7 @@ def is_whole_map(run_url: str, job: str) -> bool:
 
 def _read_mapped_function(run_url: str) -> str:
     """Return the digest of the function that a run maps, or an empty string if the run is not a map."""
-    run = _read_run_file(run_url)
+    run = read_run_file(run_url)
     if run.get("name") != MAP:
         return ""
     return str(run["recipe"]["jobs"][0]["config"].get("function_digest", ""))
@@ -276,7 +262,7 @@ def skip_if_damaged(replaced_url: str) -> Iterator[None]:
 
 def diverged_jobs(run_url: str) -> set[str]:
     """Return the jobs of a sweep whose training has diverged, and all jobs that wait for one of them."""
-    run = _read_run_file(run_url)
+    run = read_run_file(run_url)
     diverged: set[str] = set()
     if (sweep := recorded_sweep(run)) is None:
         return diverged

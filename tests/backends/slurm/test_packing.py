@@ -11,7 +11,6 @@ from limit_checks import check_limits
 from pool_jobs import wait_for
 from typer.testing import CliRunner
 
-from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, save_placement
 from tokenmill.backends.slurm import executor, queries
 from tokenmill.backends.slurm.cluster import limits, nodes
@@ -29,7 +28,6 @@ from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.preview import preview_recipe
-from tokenmill.executors.frozen.snapshot import current_url
 from tokenmill.executors.launch import Launch, launches_of
 from tokenmill.executors.sites.container import Container
 from tokenmill.executors.sites.site import Site
@@ -197,15 +195,6 @@ def test_new_executor_recovers_worker_states_of_a_packed_launch(answers, tmp_pat
     assert other.pending([launch]) == {(TOKEN, "Priority"): 31}
     answers["sacct"] = f"7_0|{name}-c0|PREEMPTED|0:0\n7_0.batch|batch|OUT_OF_MEMORY|0:125\n"
     assert other.ends(launch) == {"7_0": "preempted"}
-
-
-def test_workers_are_not_packed_when_the_run_uses_older_frozen_code(answers, tmp_path):
-    launch = make_launch(tmp_path, 47)
-    frozen = {"snapshot": "snapshot-0.zip", "tokenmill": "t.zip", "files": {}, "jobs": {}, "format": 1}
-    storage.write_atomic(current_url(str(tmp_path)), storage.dump_json(frozen))
-    SlurmExecutor(Site(name="s", whole_nodes=True, max_tasks=3)).launch(launch)
-    assert launch.folder.intent(TOKEN)["num_tasks"] == 3
-    assert "packing" not in launch.folder.intent(TOKEN)
 
 
 @pytest.mark.parametrize(("key", "size"), [("cpus", 16), ("gpus", 4), ("memory_bytes", 64_000 * 2**20)])

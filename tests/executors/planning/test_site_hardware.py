@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import yaml
 from typer.testing import CliRunner
 
 from tokenmill import recipes
@@ -197,12 +196,11 @@ def test_stored_budget_keeps_its_jobs_on_a_site_with_other_gpus(tmp_path, first_
     assert load("lumi")[1].jobs == first.jobs
 
 
-@pytest.mark.parametrize("name", named_files("slurm"))
-def test_shipped_site_hides_its_hardware_from_older_frozen_code_and_a_copy_keeps_it(tmp_path, name):
-    text = Path(named_files("slurm")[name]).read_text()
-    assert "hardware" not in json.dumps(yaml.safe_load(text))  # earlier releases read plain YAML
-    (tmp_path / f"{name}.yaml").write_text(text)
-    assert recipes.load_site(f"{name}.yaml") == recipes.load_site(name)
+def test_copy_of_a_site_with_marked_settings_keeps_its_hardware(tmp_path):
+    text = Path(named_files("slurm")["lumi"]).read_text()
+    assert "  hardware:" in text
+    (tmp_path / "lumi.yaml").write_text(text.replace("  hardware:", "  #tokenmill>=0.8 hardware:"))
+    assert recipes.load_site("lumi.yaml") == recipes.load_site("lumi")
 
 
 @pytest.mark.parametrize(

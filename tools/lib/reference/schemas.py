@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import tokenmill
-from tokenmill import moved
 from tokenmill.cli.editing.schema_builder import SchemaBuilder
 from tokenmill.config.values import load_entry
 from tokenmill.executors.sites.site import Site
+from tokenmill.migrations.entries import list_old_entries
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.extended_jobs import list_shipped_entries
@@ -78,7 +78,7 @@ def find_entries() -> dict[str, type[Any]]:
             )
             functions = inspect.getmembers(importlib.import_module(module), _is_entry)
             entries |= {f"{module}.{name}": load_entry(f"{module}.{name}")[1] for name, _ in functions}
-    return {name: cls for name, cls in entries.items() if moved.current_name(name) == name}
+    return entries
 
 
 def build_recipe_schema(entries: Mapping[str, type[Any]]) -> Schema:
@@ -125,11 +125,7 @@ def _is_entry(value: Any) -> bool:
 
 def _find_old_names(entries: Mapping[str, type[Any]]) -> dict[str, type[Any]]:
     """Return the config class of each entry that has moved, by its old name."""
-    functions = {entry.rpartition(".")[2] for entry in entries}
-    functions |= {name for names in moved.NAMES.values() for name in names if name.startswith("run")}
-    names = sorted(f"{module}.{name}" for module in {*moved.MODULES, *moved.NAMES} for name in functions)
-    current = {name: moved.current_name(name) for name in names if name not in entries}
-    return {old: entries[new] for old, new in current.items() if new in entries}
+    return {old: entries[new] for old, new in sorted(list_old_entries().items())}
 
 
 def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> None:

@@ -3,7 +3,7 @@
 ``resuming.branches`` shows the reason to the user, as the end of a sentence about the job.
 """
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.api.changes import shorten
 from tokenmill.api.resuming.extension import build_config, predict_num_steps, select_loop_options
 from tokenmill.errors import TokenmillError
@@ -29,7 +29,7 @@ def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes:
     that text is read again in another order.
     """
     earlier = saved.folder.job
-    if moved.first_name(earlier.entry) != moved.first_name(node.job.entry):
+    if earlier.entry != node.job.entry:
         return f"its entry was {earlier.entry}"
     config = build_config(node.job)
     order_options = getattr(config, "order_options", ())

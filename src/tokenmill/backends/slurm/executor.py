@@ -309,7 +309,7 @@ class SlurmExecutor(SlurmQueue):
     @on_its_cluster
     def packing(self, launch: Launch) -> Packing | None:
         """Return how a launch's workers are packed into SLURM jobs, or None for one job per worker."""
-        return choice.choose_packing(launch, self.site, self._cluster, self.code)
+        return choice.choose_packing(launch, self.site, self._cluster)
 
     def free_slots(self) -> int:
         """Return the site's ``max_tasks``, since SLURM queues the tasks that cannot start yet."""

@@ -8,6 +8,9 @@ The driver calls ``prepare_code`` before it launches anything. The command decid
     other executors than SLURM  run the current code
 
 Tasks that are queued or running always keep the snapshot that their batch script names.
+
+A driver never launches tasks from the snapshot of another release. Either ``restart_frozen`` has handed the
+command over to that release, or the driver freezes its own code.
 """
 
 import itertools
@@ -35,6 +38,7 @@ from tokenmill.executors.frozen.snapshot import (
     Snapshot,
     can_freeze,
     current_url,
+    has_other_release,
     read_frozen,
     site_folders,
     snapshot_path,
@@ -80,7 +84,7 @@ def prepare_code(
     if freezer is None or not can_freeze(run_url):
         _leave_snapshot(run_url, frozen, executor)
         frozen = None
-    elif frozen is None or not (is_successor or freezer.code.keeps_snapshot):
+    elif frozen is None or not (is_successor or freezer.code.keeps_snapshot) or has_other_release(run_url):
         frozen = _freeze(run_url, Snapshot(jobs, freezer.site, run_url), frozen, has_work=has_work)
     else:
         uses_current_code = False
@@ -262,7 +266,7 @@ def restart_frozen(run_url: str, command: str, options: Sequence[str] = ()) -> N
     sys.stderr.flush()
     variables = environment.variables() | {"PYTHONPATH": task_process.python_path(path)}
     variables[CONFIRMED_VARIABLE] = os.path.realpath(storage.absolute(run_url))
-    arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # earlier releases do not know it
+    arguments = [word for word in sys.argv[1:] if word != TRUST_OPTION]  # the variable replaces it
     words = python_command("-u", "-m", "tokenmill.cli", *_without_options(arguments, options), *options)
     os.execve(sys.executable, words, variables)  # noqa: S606
 

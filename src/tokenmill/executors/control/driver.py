@@ -47,6 +47,7 @@ from tokenmill.executors.control.postmortem import (
 )
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.control.sharing import SharedLaunches, is_occupied
+from tokenmill.executors.control.takeover import refuse_other_release
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.demands import JobSize, OpenJob
 from tokenmill.executors.launch import STOPPED_MARK, Executor, Launch, check_recorded, launches_of, new_token
@@ -108,6 +109,8 @@ def run_recipe(
     confirm_run(run_url)
     nodes = lay_out(recipe, run_url)
     refuse_foreign(recipe, run_url)
+    if queue_access := ExecutorAdapter(executor).queue_access:
+        refuse_other_release(run_url, queue_access, needs_answer=executor.queues)
     scope = _get_scope(on_change)
     kept = scope.kept_jobs  # jobs outside this recipe, which stay in the run but are not polled
     is_successor = relay is not None

@@ -29,7 +29,7 @@ from tokenmill.base.code_digests import MAIN
 from tokenmill.base.internals import read_internal
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.modules import UserModules
-from tokenmill.moved import name_in_digests
+from tokenmill.migrations.digests import name_in_digests
 from tokenmill.run_folder.jobs.job import Job
 
 DIGEST_BYTES = 16
@@ -369,7 +369,7 @@ class Digester:
         if isinstance(value, types.ModuleType):
             self.modules.add(value.__name__)
             if value.__name__ in sys.modules:
-                return [name_in_digests(value.__name__)[0]]
+                return [value.__name__]
             # A module that was created at run time is identified by its variables.
             return [pair for pair in vars(value).items() if not pair[0].startswith("__")]
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+import tokenmill
 from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.base.installer import upgrade_hint
@@ -356,16 +357,18 @@ def read_frozen(run_url: str) -> FrozenCode | None:
     return FrozenCode(**record)
 
 
-def lacks_module(run_url: str, module: str) -> bool:
-    """Return whether a run has a frozen tokenmill that is too old to have a module."""
+def has_other_release(run_url: str) -> bool:
+    """Return whether a run's snapshot holds another release of tokenmill than the one that is running."""
     frozen = read_frozen(run_url)
     if frozen is None:
         return False
-    url = storage.join(run_url, "code", frozen.tokenmill)
-    if not _is_archive(url):
+    path = storage.local_path(storage.join(run_url, "code", frozen.tokenmill))
+    try:
+        with zipfile.ZipFile(path) as archive:
+            source = archive.read("tokenmill/__init__.py")
+    except (OSError, KeyError, zipfile.BadZipFile, zlib.error):  # a task that needs the archive reports it
         return False
-    with zipfile.ZipFile(storage.local_path(url)) as archive:
-        return f"{module.replace('.', '/')}.py" not in archive.namelist()
+    return f'__version__ = "{tokenmill.__version__}"'.encode() not in source
 
 
 def code_lines(snapshot: str) -> list[str]:

@@ -10,18 +10,16 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from tokenmill.base.quantities import classify_field, parse_duration, parse_size
-from tokenmill.config.differences import flatten
+from tokenmill.base.quantities import parse_duration, parse_size
 from tokenmill.errors import ConfigError
 from tokenmill.executors.sites.command_line import read_options
-from tokenmill.executors.sites.expansion import find_unset_references, list_expanded_keys, may_be_text
+from tokenmill.executors.sites.expansion import find_unset_references, may_be_text
 from tokenmill.executors.sites.flags import GPUS, MEMORY, Flags, canonical_name, with_dashes
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import GangPart, Job, Resources
 from tokenmill.run_folder.reporting import units
 
 _MAX_SHOWN = 4
-_REQUEST_FLAGS = {"time", "cpus-per-task", "cpus-per-gpu", "ntasks", *MEMORY, *GPUS}
 _TYPED_REQUESTS = (frozenset({"time"}), MEMORY, frozenset({"cpus-per-task", "cpus-per-gpu"}))
 """Groups of flags that request the same thing, and that a user can leave to the site."""
 
@@ -118,25 +116,6 @@ def _read_amount(name: str, value: str) -> float:
     if name in MEMORY:
         return parse_size(value, name, unit_bytes=2**20)
     return _read_number(value)
-
-
-def describe_older_reading(values: Mapping[str, Any]) -> list[str]:
-    """Describe how an old release, without units and variables in sites, would misread a site file."""
-    keys_with_units = []
-    request_flag_keys = []
-    for keys, value in flatten(values, enters_list=bool):
-        dotted = ".".join(map(str, keys))
-        name = dotted.rpartition(".")[2]
-        if classify_field(name) and isinstance(value, str):
-            keys_with_units.append(dotted)
-        if "flags" in keys and value and canonical_name(name.replace("_", "-"), value) in _REQUEST_FLAGS:
-            request_flag_keys.append(dotted)
-    clauses = {
-        "does not expand {}": list_expanded_keys(values),
-        "refuses the units in {}": keys_with_units,
-        "lets {} replace the requests of jobs without a warning": request_flag_keys,
-    }
-    return [clause.format(_join(keys)) for clause, keys in clauses.items() if keys]
 
 
 def _join(names: Sequence[str]) -> str:

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 
 from tokenmill.base import environment
 from tokenmill.base.deferred import lazy_pattern
-from tokenmill.config.differences import flatten
 from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.secrets import secret_values
@@ -377,13 +376,3 @@ def expand_paths(
 def escape_paths(values: Mapping[str, Any]) -> dict[str, Any]:
     """Escape the dollar signs in a loaded site's paths, so that reading it again does not expand them."""
     return dict(_map_paths(values, Place(""), lambda text, _: text.replace("$", "$$")))
-
-
-def list_expanded_keys(values: Mapping[str, Any]) -> list[str]:
-    """Return the dotted keys of a site's file in which variables are expanded."""
-    escaped = dict(flatten(escape_paths(values)))
-    return [
-        ".".join(map(str, keys))
-        for keys, value in flatten(values)
-        if value != escaped[keys] or (keys[:1] == ("variables",) and _NOTATION.search(str(value)))
-    ]

@@ -20,7 +20,6 @@ from tokenmill import storage
 from tokenmill.errors import InputError, StorageError
 from tokenmill.run_folder.files.layout import PER_GROUP, parse_numbers
 from tokenmill.run_folder.files.removal import Remover
-from tokenmill.run_folder.files.versions import read_driver_version
 from tokenmill.run_folder.reporting.telemetry import Counters, Report
 
 PER_SEGMENT = PER_GROUP
@@ -294,7 +293,7 @@ def merge_commits(record: Mapping[str, Any], commits: Iterable[Mapping[str, Any]
             )
     return {
         "format": record["format"],
-        "tokenmill": read_driver_version(record),
+        "tokenmill": record["tokenmill"],
         "identity": record["identity"],
         "name": record["job"]["name"],
         "num_shards": num_shards,

@@ -24,12 +24,13 @@ from tokenmill.run_folder.files.layout import MAX_ENTRIES, locate_job, subfolder
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import (
     has_manifest,
-    locate_run_file,
+    is_run,
     name_job,
     parse_latest_path,
     split_job_url,
 )
 from tokenmill.run_folder.files.removal import Remover
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.storage.names import MANIFEST_JSON
 
 _TARGET_FILE = ".folder"
@@ -147,10 +148,9 @@ def _remove_links(folder: str) -> None:
 
 def _current_folders(run_url: str) -> dict[str, str]:
     """Return the URL of each job's current folder by name, or an empty dict if there is no run."""
-    url = locate_run_file(run_url)
-    if not run_url or not storage.exists(url):
+    if not run_url or not is_run(run_url):
         return {}
-    return {row["name"]: locate_job(run_url, row["folder"]) for row in storage.read_json(url)["jobs"]}
+    return {row["name"]: locate_job(run_url, row["folder"]) for row in read_run_file(run_url)["jobs"]}
 
 
 def _linked_folder(folder: str) -> str:

@@ -1,9 +1,9 @@
 """Resolve recorded paths after a run, or its whole project, was renamed, moved or copied.
 
-Records hold absolute paths, because tasks of earlier releases read them. Each record also has a *place*: the
-run's folder at the time of writing (its *home*), and the other runs that the record refers to. A run's *id*
-is its creation time. ``Relocator`` compares the place with the run's current folder when the record is read,
-so a read-only copy works too. The next driver stores the new paths, so that its tasks need not search.
+Records hold absolute paths. Each record also has a *place*: the run's folder at the time of writing (its
+*home*), and the other runs that the record refers to. A run's *id* is its creation time. ``Relocator``
+compares the place with the run's current folder when the record is read, so a read-only copy works too. The
+next driver stores the new paths, so that its tasks need not search.
 
 A recorded path is found as follows:
 
@@ -21,14 +21,17 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
+from tokenmill.migrations.homes import infer_home
 from tokenmill.run_folder.files.paths import (
     find_run,
     is_job,
+    list_folder_names,
     locate_job_folder,
-    locate_run_file,
     parse_job_path,
 )
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.listing.options import split_options
+from tokenmill.storage.names import JOB_YAML
 
 _MAX_COMPARED_FILES = 16
 _COMPARED_BYTES = 65_536
@@ -41,7 +44,7 @@ def read_run_id(run_url: str) -> float | None:
     """
     if storage.is_local(run_url):
         with contextlib.suppress(TokenmillError, OSError, LookupError, TypeError, ValueError):
-            return float(storage.read_json(locate_run_file(run_url))["created"])
+            return float(read_run_file(run_url)["created"])
     return None
 
 
@@ -79,6 +82,27 @@ def split_move(old: str, new: str) -> tuple[str, str]:
     return old, new
 
 
+def _find_home(run_url: str, folder_name: str) -> str:
+    """Return where a run was when its jobs were recorded, for a record without a place.
+
+    The job folder ``folder_name`` is checked first. If no job reads the output of another job, the run counts
+    as not moved, and ``run_url`` is returned.
+    """
+    if folder_name:
+        home = _read_home(run_url, folder_name)
+        if home:
+            return home
+    homes = (_read_home(run_url, name) for name in list_folder_names(run_url))
+    return next(filter(None, homes), run_url)
+
+
+def _read_home(run_url: str, folder_name: str) -> str:
+    # A damaged record is reported by the code that reads the job itself.
+    with contextlib.suppress(TokenmillError, LookupError, TypeError):
+        return infer_home(storage.read_json(storage.join(locate_job_folder(run_url, folder_name), JOB_YAML)))
+    return ""
+
+
 class Relocator:
     """Maps the paths in one stored record to their current locations, after runs were moved.
 
@@ -86,7 +110,7 @@ class Relocator:
 
     Args:
         run_url: the current folder of the run.
-        place: the record's result of ``describe_place``, or None if an earlier release wrote the record.
+        place: the record's result of ``describe_place``, or None if the record has none.
         folder_name: the folder name of the job that the record belongs to, if any.
 
     Attributes:
@@ -98,9 +122,7 @@ class Relocator:
         self._run_url = storage.absolute(run_url)
         self._has_ids = place is not None
         if place is None:
-            from tokenmill.compat.unrecorded.homes import guess_home
-
-            place = {"home": run_url and guess_home(self._run_url, folder_name), "runs": {}}
+            place = {"home": run_url and _find_home(self._run_url, folder_name), "runs": {}}
         self.home: str = place["home"]
         self.has_moved = False
         if run_url and self.home not in ("", self._run_url):

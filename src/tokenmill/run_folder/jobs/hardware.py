@@ -10,10 +10,10 @@ The GPUs that a site describes are passed on in the same way, in ``Recipe.site_h
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tokenmill import storage
 from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError
-from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
+from tokenmill.run_folder.files.paths import is_run, split_job_url
+from tokenmill.run_folder.files.run_file import read_run_file
 
 DEFAULT_GPU = "h100"
 """The description that plans and budgets assume if the GPUs are unknown."""
@@ -99,8 +99,7 @@ def read_hardware(job_url: str, job: str = "") -> Hardware | None:
 
 def read_site_hardware(run_url: str) -> dict[str, SiteHardware]:
     """Return the GPUs that a run's site has for each job, as the run has recorded them."""
-    url = locate_run_file(run_url)
-    recorded = storage.read_json(url).get("site_hardware", {}) if storage.exists(url) else {}
+    recorded = read_run_file(run_url).get("site_hardware", {}) if is_run(run_url) else {}
     return {
         job: SiteHardware(hardware=Hardware(**values["hardware"]), is_assumed=values["is_assumed"])
         for job, values in recorded.items()
@@ -109,8 +108,7 @@ def read_site_hardware(run_url: str) -> dict[str, SiteHardware]:
 
 def read_run_hardware(run_url: str) -> Hardware | None:
     """Return the GPUs that a run was planned for; None if it has recorded none."""
-    url = locate_run_file(run_url)
-    if not storage.exists(url):
+    if not is_run(run_url):
         return None
-    recorded = storage.read_json(url).get("hardware")
+    recorded = read_run_file(run_url).get("hardware")
     return Hardware(**recorded) if recorded else None

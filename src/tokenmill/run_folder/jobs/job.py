@@ -364,11 +364,11 @@ class Job:
     def recorded(self) -> dict[str, Any]:
         """Return the job as plain values for storing in a run folder.
 
-        Newer fields are left out while they have their defaults, since earlier releases reject unknown keys.
+        Rarely used fields are left out while they have their defaults.
         """
-        newer_keys = ("allow_modules", "stop_at_step", "branched_from")
-        values = {key: value for key, value in asdict(self).items() if value or key not in newer_keys}
-        del values["declared_kind"]  # stored under a separate key, which earlier releases ignore
+        rare_keys = ("allow_modules", "stop_at_step", "branched_from")
+        values = {key: value for key, value in asdict(self).items() if value or key not in rare_keys}
+        del values["declared_kind"]  # stored under a separate key
         for key in ("section", "gpu_check_seconds", "threads", "scratch_bytes", "signal"):
             if getattr(self.resources, key) == getattr(Resources, key):
                 del values["resources"][key]

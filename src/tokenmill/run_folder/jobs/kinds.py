@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from tokenmill.migrations.kinds import guess_kind
 from tokenmill.run_folder.jobs.workload import Division
 
 PortContent = Literal["documents", "tokens", "examples", "text", "weights", "tokenizer", "numbers", "unknown"]
@@ -199,8 +200,6 @@ def read_kind(recorded: Mapping[str, Any] | None, entry: str, config: Mapping[st
     """Return a job's kind from its stored values, or guess it from the entry if none are stored."""
     if recorded:
         return JobKind(**{key: value for key, value in recorded.items() if key in JobKind.__annotations__})
-    from tokenmill.compat.unrecorded.kinds import guess_kind
-
     return JobKind(**guess_kind(entry, config))
 
 

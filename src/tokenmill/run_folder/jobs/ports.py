@@ -220,7 +220,7 @@ def role_of(function: Callable[..., None]) -> EntryRole:
 
 
 def role_of_entry(entry: str) -> EntryRole:
-    """Return the role of the entry with this dotted name, which may be a name of an earlier release.
+    """Return the role of the entry with this dotted name.
 
     An entry that cannot be imported has no role. The error is left to the code that loads the job, which can
     say where in the recipe it is.

@@ -22,8 +22,9 @@ from tokenmill.run_folder.files.commits import Commits
 from tokenmill.run_folder.files.latest import show_latest
 from tokenmill.run_folder.files.layout import is_reference, locate_job, resolve
 from tokenmill.run_folder.files.marks import FOLDER, mark_url, released_ports
-from tokenmill.run_folder.files.paths import has_manifest, locate_run_file, split_job_url
+from tokenmill.run_folder.files.paths import has_manifest, is_run, split_job_url
 from tokenmill.run_folder.files.removal import RECORDED_OUTPUT, Remover
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.quota.intermediates import releases
 from tokenmill.storage.names import JOB_YAML, MANIFEST_JSON
@@ -106,10 +107,9 @@ def _recorded(run_url: str) -> tuple[list[Job], dict[str, str]]:
 
     Both are empty if there is no run.
     """
-    url = locate_run_file(run_url)
-    if not run_url or not storage.exists(url):
+    if not run_url or not is_run(run_url):
         return [], {}
-    run = storage.read_json(url)
+    run = read_run_file(run_url)
     keys = ("name", "entry", "inputs", "after", "release", "keep")
     jobs = [Job(**{key: job[key] for key in keys if key in job}) for job in run["recipe"]["jobs"]]
     return jobs, {row["name"]: locate_job(run_url, row["folder"]) for row in run["jobs"]}

@@ -32,7 +32,8 @@ from urllib.parse import quote, unquote
 from tokenmill import storage
 from tokenmill.base.jit.folders import user_cache
 from tokenmill.errors import ConfigError
-from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
+from tokenmill.run_folder.files.paths import is_run, split_job_url
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.reporting.units import printable
 from tokenmill.run_folder.secrets.streams import filter_stream
 
@@ -284,8 +285,7 @@ def merged(recipe: Mapping[str, str], site: Mapping[str, str]) -> dict[str, str]
 
 def files_of_run(run_url: str) -> dict[str, str]:
     """Return the file of each of a run's secrets by variable name. Empty if the folder is not a run."""
-    url = locate_run_file(run_url)
-    return dict(storage.read_json(url)["recipe"].get("secrets", {})) if storage.exists(url) else {}
+    return dict(read_run_file(run_url)["recipe"].get("secrets", {})) if is_run(run_url) else {}
 
 
 def files_of_job(job_url: str) -> dict[str, str]:

@@ -22,7 +22,8 @@ from urllib.parse import unquote
 from tokenmill import storage
 from tokenmill.base.environment import variable
 from tokenmill.run_folder import secrets
-from tokenmill.run_folder.files.paths import locate_run_file
+from tokenmill.run_folder.files.paths import is_run
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.secrets import MIN_VALUE_CHARS, Redactor
 
 if TYPE_CHECKING:  # not imported at run time, since every command imports this module
@@ -73,10 +74,9 @@ def recipe_redactor(recipe: "Recipe", targets: Sequence[str] = ()) -> Redactor:
 
 def run_redactor(run_url: str) -> Redactor:
     """Return a redactor for the secrets that a run has recorded. A folder without a run has none."""
-    url = locate_run_file(run_url)
-    if not run_url or not storage.exists(url):
+    if not run_url or not is_run(run_url):
         return build_redactor((), {}, ())
-    run = storage.read_json(url)
+    run = read_run_file(run_url)
     recipe = run["recipe"]
     return build_redactor([recipe, run.get("tracking")], recipe.get("secrets", {}), run.get("webhooks", ()))
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenmill import moved, storage
+from tokenmill import storage
 from tokenmill.config.values import build
 from tokenmill.errors import FormatError, StorageError
 from tokenmill.run_folder.changes import differ_by_edit
@@ -267,7 +267,7 @@ def _sibling_folders(current: _Current) -> Iterator[JobFolder]:
             continue
         if is_job(current_folder.url) and folder.record.get("edits") != current_folder.record.get("edits"):
             continue
-        if moved.first_name(folder.job.entry) == moved.first_name(current.job.entry):
+        if folder.job.entry == current.job.entry:
             yield folder
 
 

@@ -17,7 +17,7 @@ from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.previous_run import dtype_of, find_previous_run
 from tokenmill.training.checkpointing.resumed import open_resumed, read_own_state
-from tokenmill.training.planning.fitting import MAX_SHARE, fitted
+from tokenmill.training.planning.fitting import fitted
 from tokenmill.training.planning.job_start import gather_gpu_limits, record_options
 from tokenmill.training.planning.layout_search import layout_error, remedies
 from tokenmill.training.planning.memory import TrainingLayout, memory_of, worst
@@ -43,10 +43,6 @@ _DEFAULT_HARDWARE = Hardware(
 They are repeated here because a rank may have no YAML parser, and nothing may fail before an out-of-memory
 error is written to disk.
 """
-# The memory rule of earlier releases, which did not record their choice. ``fitting`` has the current rule.
-MAX_RESERVED_BYTES = 4_000_000_000
-MAX_RESERVED_SHARE = 0.15
-_FORMER_SHARE = 0.93
 
 
 def resolve_auto(config: TrainerConfig, task: Task, world: World, identity: RunIdentity) -> TrainerConfig:
@@ -93,9 +89,7 @@ def choose_options(
         worst(memory_of(layout)).memory.total / 2**30,
         gpus.usable_bytes / 2**30,
     )
-    record_options(
-        task, _chosen_options(layout), lambda: _chosen_options(_former_choice(requested, gpus.memory_bytes))
-    )
+    record_options(task, _chosen_options(layout))
     memory_choice = MemoryChoice(
         gpus=gpus,
         plan_peak=lambda limit_bytes: worst(memory_of(fitted(requested, limit_bytes))).memory.total,
@@ -123,12 +117,6 @@ def _find_fix(layout: TrainingLayout, task: Task, max_bytes: float) -> str:
 def _chosen_options(layout: TrainingLayout) -> dict[str, int | str]:
     """Return a layout's values of the options that ``auto`` chooses, by their keys in the config."""
     return {"parallel.sharding": layout.sharding, "parallel.recompute": layout.parallel.recompute_kind}
-
-
-def _former_choice(requested: TrainingLayout, memory_bytes: float) -> TrainingLayout:
-    """Return the layout that earlier releases would have chosen. They assumed Triton and AdamW."""
-    limit = memory_bytes - min(MAX_RESERVED_BYTES, MAX_RESERVED_SHARE * memory_bytes)
-    return fitted(replace(requested, is_fused=True, optimizer="adamw"), limit * _FORMER_SHARE / MAX_SHARE)
 
 
 def _continued_dtype(config: TrainerConfig, task: Task, identity: RunIdentity) -> str:

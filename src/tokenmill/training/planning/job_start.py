@@ -7,7 +7,7 @@ Pretraining and alignment jobs on GPUs call these functions around their choice 
 Every attempt chooses again, since it may run on other GPUs than the last one.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -121,13 +121,12 @@ def _own_limits(task: Task, world: World, *, wants_triton: bool) -> tuple[float,
     return gpu.memory_bytes, usable_bytes(gpu.memory_bytes, gpu.reserved_bytes), has_triton, budget
 
 
-def record_options(task: Task, options: Options, unrecorded: Callable[[], Options]) -> None:
+def record_options(task: Task, options: Options) -> None:
     """Record the automatic options of this attempt, and warn if they differ from the last attempt's.
 
     Args:
         task: any rank's task. Only rank 0 acts.
         options: the values that this attempt runs with.
-        unrecorded: returns the options of a job that was started by a release that kept no record.
     """
     if task.rank != 0:
         return
@@ -136,12 +135,11 @@ def record_options(task: Task, options: Options, unrecorded: Callable[[], Option
     if recorded == options:
         return
     is_resuming = bool(tensor_files.list_steps(task.progress_url))
-    if is_resuming:
-        before = unrecorded() if recorded is None else recorded
+    if is_resuming and recorded is not None:
         changes = [
-            f"{key} was {before[key]} and is {value}"
+            f"{key} was {recorded[key]} and is {value}"
             for key, value in options.items()
-            if before.get(key, value) != value
+            if recorded.get(key, value) != value
         ]
         if changes:
             task.log.warning(

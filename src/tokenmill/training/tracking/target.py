@@ -17,7 +17,8 @@ from tokenmill.base.environment import variable
 from tokenmill.base.installer import install_hint
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, MissingExtraError
-from tokenmill.run_folder.files.paths import locate_run_file, split_job_url
+from tokenmill.run_folder.files.paths import is_run, split_job_url
+from tokenmill.run_folder.files.run_file import read_run_file
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.tracking import TrackerKind, TrackingConfig
 
@@ -81,8 +82,7 @@ def find_target(
         changes: values that override those of the ``tracking`` section.
     """
     run_url, folder_name, _ = split_job_url(job_url)
-    url = locate_run_file(run_url)
-    run_record = storage.read_json(url) if run_url and storage.exists(url) else {}
+    run_record = read_run_file(run_url) if run_url and is_run(run_url) else {}
     options = build(TrackingConfig, {**run_record.get("tracking", {}), **(changes or {})}, "tracking")
     group = options.name or run_url.rpartition("/")[2]
     # The creation time distinguishes a run from a deleted one at the same path, whose id W&B would refuse.

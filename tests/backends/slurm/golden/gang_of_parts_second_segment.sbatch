@@ -40,5 +40,5 @@ export OMP_NUM_THREADS=1
 # command
 export SUBMITIT_EXECUTOR=slurm
 unset ${!SLURM_GPUS_PER_TASK*} ${!SLURM_TRES_PER_TASK*} ${!SLURM_TRES_BIND*}
-exec /opt/python/bin/python -P -u -m tokenmill.executors.backends.slurm.supervisor --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --segment 1 --signal-seconds 90 --notice USR1 --poll-seconds 10 --spare-nodes 0 -- \
+exec /opt/python/bin/python -P -u -m tokenmill.backends.slurm.supervisor --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --segment 1 --signal-seconds 90 --notice USR1 --poll-seconds 10 --spare-nodes 0 -- \
     srun --export=ALL --kill-on-bad-exit=1 --het-group=0 --ntasks=1 --cpus-per-task=4 --mpi=none /opt/python/bin/python -P -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 1 : --export=ALL --kill-on-bad-exit=1 --het-group=1 --ntasks=3 --cpus-per-task=8 --mpi=none /opt/python/bin/python -P -u -m tokenmill.executors.worker --job-folder '/scratch/run 1/100%/jobs/train-0123456789' --launch 00000000 --first-task 0 --num-tasks 4 --signal-seconds 90 --segment 1

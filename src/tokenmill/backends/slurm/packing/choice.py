@@ -22,12 +22,10 @@ from tokenmill.backends.slurm.scripts.arithmetic import (
     PackingRules,
     read_packing,
 )
-from tokenmill.backends.slurm.scripts.command import POOL_MODULE
 from tokenmill.backends.slurm.scripts.request import fixes_memory, flags_of, part_flags
 from tokenmill.backends.slurm.scripts.script import LaunchChunk, parts_of
 from tokenmill.errors import SubmissionError
 from tokenmill.executors.launch import Launch
-from tokenmill.executors.launch_code import LaunchCode
 from tokenmill.executors.sites.billing import GPU, parse_tres
 from tokenmill.executors.sites.flags import Flags
 from tokenmill.executors.sites.site import Site
@@ -67,7 +65,7 @@ def bound_workers(site: Site, cluster: ClusterFacts, resources: Resources) -> Re
     return replace(capped, max_memory_bytes=max(resources.memory_bytes, max_bytes))
 
 
-def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts, code: LaunchCode) -> Packing | None:
+def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts) -> Packing | None:
     """Return a launch's recorded packing, or choose one if the launch is new.
 
     Returns None if each task is its own SLURM job.
@@ -82,14 +80,7 @@ def choose_packing(launch: Launch, site: Site, cluster: ClusterFacts, code: Laun
     wants_packing = rules.is_forced or rules.node.is_whole or rules.max_running < launch.num_tasks
     if launch.num_tasks > 1 and wants_packing:
         _warn_of_single_workers(launch, worker, rules.node, site)
-    packing = rules.pack(worker, launch.num_tasks)
-    if packing and not code.has_module(launch, POOL_MODULE):
-        warn_once(
-            f"job {job.name} uses one SLURM job per worker, since the run's frozen code cannot pack workers "
-            "onto a node; resume with --update-code to change that"
-        )
-        return None
-    return packing
+    return rules.pack(worker, launch.num_tasks)
 
 
 def with_pool(chunk: LaunchChunk, resources: Resources, site: Site, cluster: ClusterFacts) -> LaunchChunk:

@@ -9,11 +9,9 @@ from collections.abc import Sequence
 
 from tokenmill.backends.slurm.scripts.arithmetic import Packing
 
-# A script may start a run's frozen code from an earlier release, so it uses the module names that all
-# releases know.
-POOL_MODULE = "tokenmill.executors.backends.slurm.packing.pool"
-SUPERVISOR_MODULE = "tokenmill.executors.backends.slurm.supervisor"
-ALLOCATION_MODULE = "tokenmill.executors.backends.slurm.sharing"
+POOL_MODULE = "tokenmill.backends.slurm.packing.pool"
+SUPERVISOR_MODULE = "tokenmill.backends.slurm.supervisor"
+ALLOCATION_MODULE = "tokenmill.backends.slurm.sharing"
 
 
 def pool_options(packing: Packing, *, is_array: bool) -> list[str]:

@@ -25,7 +25,6 @@ from tokenmill.backends.slurm.policy.maintenance import find_min_seconds
 from tokenmill.backends.slurm.policy.requests import read_requests
 from tokenmill.backends.slurm.policy.run_policy import RunPolicy
 from tokenmill.backends.slurm.scripts.arithmetic import NodeSize, PackingRules
-from tokenmill.backends.slurm.scripts.command import ALLOCATION_MODULE
 from tokenmill.backends.slurm.scripts.request import sets_shape
 from tokenmill.backends.slurm.sharing.room import place_tasks
 from tokenmill.backends.slurm.sharing.script import GroupRequest
@@ -114,8 +113,6 @@ class SlurmGroups:
         """Return the reason why a launch cannot share an allocation, or an empty string if it can."""
         if not node.cores or (launch.asked.gpus and not node.gpus):
             return f"the nodes' size is not known; write cores_per_node and gpus_per_node in site {site.name}"
-        if not self._executor.code.has_module(launch, f"{ALLOCATION_MODULE}.executor"):
-            return "the run's frozen code is too old for that; resume with --update-code"
         if allocation_url := _find_idle_allocation(launch.folder):
             return (
                 f"no task started in the last {_MAX_IDLE_ALLOCATIONS} shared allocations; "

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from tokenmill.moved import current_name
+from tokenmill.migrations.entries import current_entry
 
 _ROLES = {
     "alignment.adapter_models.run_import": "import",
@@ -118,5 +118,5 @@ def guess_kind(entry: str, config: Mapping[str, Any]) -> dict[str, Any]:
 
 @functools.cache
 def _guess_role(entry: str) -> str:
-    name = current_name(entry).removeprefix("tokenmill.")
+    name = current_entry(entry).removeprefix("tokenmill.")
     return next((role for pattern, role in _ROLES.items() if fnmatch.fnmatchcase(name, pattern)), "")
