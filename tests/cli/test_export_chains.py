@@ -10,7 +10,7 @@ from tools.lib.alignment_jobs import write_rows
 from tools.lib.chat_checkpoints import tokenmill, write_model
 
 from tokenmill.recipes.draft import RecipeDraft
-from tokenmill.recipes.editions import write_new_defaults
+from tokenmill.recipes.job_defaults import write_new_defaults
 
 TEMPLATE = (
     "{% for m in messages %}[{{ m.role }}]{% if m.content is string %}{{ m.content }}{% else %}"

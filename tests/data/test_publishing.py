@@ -22,7 +22,7 @@ from tokenmill.data.formats.column_types import infer_type, merge_types
 from tokenmill.data.publishing import destination
 from tokenmill.data.publishing.destination import list_data_files
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.recipes.editions import file_of_edition
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage import hub_upload
 from tokenmill.storage.hub_upload import HubUpload

@@ -9,7 +9,7 @@ import pytest
 from tokenmill import recipes
 from tokenmill.config import yaml_values
 from tokenmill.executors.references.finder import HOME
-from tokenmill.recipes.editions import file_of_edition
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.record.fields import EDITION
 

@@ -15,7 +15,7 @@ import tokenmill
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.recipes.editions import file_of_edition
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import open_shards
 

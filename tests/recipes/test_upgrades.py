@@ -13,7 +13,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes import loading, upgrades
-from tokenmill.recipes.editions import file_of_edition
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.workload import workload_of
 from tokenmill.run_folder.record.fields import EDITION, RunChoices, RunRecord

@@ -15,7 +15,7 @@ from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import benchmark_names
-from tokenmill.recipes.upgrades import load_for_run
+from tokenmill.recipes.for_run import load_for_run
 from tokenmill.run_folder.files.checkpoint_index import index_digest, step_folder
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Resources

@@ -113,10 +113,10 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
+from tokenmill.recipes.for_run import load_for_run
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.lost_results import refuse_lost_results
 from tokenmill.recipes.read_checkpoints import refuse_outdated_checkpoints
-from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.changes import collect_kept_work
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Recipe

@@ -35,7 +35,7 @@ from tokenmill.inference.endpoint.sender import check_endpoint
 from tokenmill.inference.resolving import ResolvedModel, resolve_model
 from tokenmill.recipes.benchmarks_config import COMMAND, RANKING_JOB, job_name
 from tokenmill.recipes.external_models import is_external
-from tokenmill.recipes.upgrades import load_evaluation
+from tokenmill.recipes.for_run import load_evaluation
 from tokenmill.run_folder.originals import (
     TOKENIZER_FIX,
     find_inherited_tokenizer,

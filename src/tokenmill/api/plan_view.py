@@ -56,8 +56,8 @@ from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_first_scripts, print_one_script, print_plan
 from tokenmill.recipes.flags.short_keys import describe_short_keys
+from tokenmill.recipes.for_run import load_for_run
 from tokenmill.recipes.loading import describe_conflicts
-from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reporting import units
 

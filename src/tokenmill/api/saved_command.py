@@ -20,9 +20,9 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.short_keys import preview_overrides
+from tokenmill.recipes.for_run import load_for_run
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.loading import describe_conflicts
-from tokenmill.recipes.upgrades import load_for_run
 from tokenmill.run_folder.files.paths import find_run, is_run
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.files.run_file import read_run_file

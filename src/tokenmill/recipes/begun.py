@@ -1,6 +1,6 @@
 """Record and apply the choices that keep an existing run from repeating finished work.
 
-``recipes.upgrades`` calls this module when it loads a recipe for a run folder. A job runs again if its
+``recipes.for_run`` calls this module when it loads a recipe for a run folder. A job runs again if its
 identity changes, and these three things can change an identity without changing the result:
 
 - The path of a shipped input, such as a blocklist, changes with the installation.

@@ -18,7 +18,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place, Values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
-from tokenmill.recipes.editions import file_of_edition
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.record.fields import EDITION
 
 _KEY = "extends"

@@ -23,7 +23,6 @@ from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.corpus.english_filters import refuse_english_filters
 from tokenmill.recipes.corpus.phone_languages import require_language_model
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.external_models import (
     resolve_hub_names,
@@ -33,6 +32,7 @@ from tokenmill.recipes.flags.declared import list_presets, read_options
 from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.short_keys import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.given_tokenizer import IMPORTER, replacing_inputs
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.recipes.listed_inputs import concatenate_listed_inputs
 from tokenmill.recipes.mixture_targets import refuse_targets_in_sources
 from tokenmill.recipes.optional_jobs import choose_optional_jobs

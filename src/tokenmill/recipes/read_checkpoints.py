@@ -1,6 +1,6 @@
 """Keep the checkpoint inputs of an existing run at the checkpoints that the run started with.
 
-``recipes.upgrades`` calls this module when a command is repeated for a run folder. A name such as
+``recipes.for_run`` calls this module when a command is repeated for a run folder. A name such as
 ``runs/big`` or ``runs/big@20`` refers to another run, which may have continued in the meantime. That run
 saves newer checkpoints, removes older ones and starts other branches, and none of this may restart training
 here. Once this run is finished, repeating its command is refused if a name has come to mean other weights.

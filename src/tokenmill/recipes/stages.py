@@ -30,7 +30,6 @@ from tokenmill.recipes.continued import (
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.editions import use_newest_samples, write_new_defaults
 from tokenmill.recipes.external_models import (
     import_encoders,
     import_external_models,
@@ -44,6 +43,7 @@ from tokenmill.recipes.given_inputs.prompt_column import prefer_named_question, 
 from tokenmill.recipes.given_inputs.token_shards import use_shards_of_runs
 from tokenmill.recipes.given_tokenizer import use_given_tokenizers
 from tokenmill.recipes.inherited_prompts import decline_trained_prompts, inherit_trained_prompts
+from tokenmill.recipes.job_defaults import use_newest_samples, write_new_defaults
 from tokenmill.recipes.kto import label_kto_examples
 from tokenmill.recipes.merges import add_merged_tokenizers
 from tokenmill.recipes.optional_jobs import choose_optional_jobs

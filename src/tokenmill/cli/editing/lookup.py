@@ -14,9 +14,9 @@ from tokenmill.config import yaml_values
 from tokenmill.data.filters.custom import find_class
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft, is_shipped
-from tokenmill.recipes.editions import write_new_defaults
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.key_schema import Schema, build_case, read_cases, refer_to
+from tokenmill.recipes.job_defaults import write_new_defaults
 
 _JOB_SECTIONS = ("resources", "sharding", "tolerance")
 SECTIONS = (*_JOB_SECTIONS, "benchmarks", "budget", "new_tokens", "sweep", "tracking", "site")

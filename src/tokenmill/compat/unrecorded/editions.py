@@ -1,6 +1,6 @@
 """Infer the edition of a run that has not recorded one.
 
-An edition is a version of the shipped recipes and defaults. ``recipes.upgrades`` calls this module when a
+An edition is a version of the shipped recipes and defaults. ``recipes.for_run`` calls this module when a
 command continues such a run. The command is applied to each edition of the recipe, which gives a set of job
 folder names. The edition with the most folders that exist in the run is chosen. In a tie, the latest edition
 wins.
@@ -15,7 +15,7 @@ from tokenmill.compat.unrecorded.choices import guess_shipped_inputs, keep_begun
 from tokenmill.config.yaml_values import Override, Values
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes import begun
-from tokenmill.recipes.editions import file_of_edition, has_new_defaults
+from tokenmill.recipes.job_defaults import file_of_edition, has_new_defaults
 from tokenmill.recipes.loading import load_edition, recipe_of_values, select_understood
 from tokenmill.run_folder.compatibility import Change, has_change
 from tokenmill.run_folder.files.paths import is_job

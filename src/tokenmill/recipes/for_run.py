@@ -19,8 +19,8 @@ from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.recipes import begun
-from tokenmill.recipes.editions import file_of_edition
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
+from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
 from tokenmill.recipes.robots import FOUND_INPUT
