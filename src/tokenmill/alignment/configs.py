@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Literal, Self
 
 from tokenmill.alignment.planning.work import PART_EXAMPLES, HeldModel, Work
 from tokenmill.config.user_functions import load_function
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import (
@@ -436,14 +436,14 @@ class OfflineConfig(TuningConfig):
     base_learning_rate: ClassVar[float] = 2e-5
 
     # ``chosen`` narrows these three to the types of the base class
-    batch_size: int | Literal["auto"] = changed("auto", was=32)  # type: ignore[assignment]
+    batch_size: int | Literal["auto"] = "auto"  # type: ignore[assignment]
     """Examples per step, summed over all ranks.
 
     auto: the largest of 4, 8, 16 and 32 with which an epoch has at least 50 steps.
     """
-    num_epochs: float | Literal["auto"] = changed("auto", was=1.0)  # type: ignore[assignment]
+    num_epochs: float | Literal["auto"] = "auto"  # type: ignore[assignment]
     """Number of passes over the examples. auto: enough for 100 steps, but at most 3."""
-    learning_rate: float | Literal["auto"] = changed("auto", was=2e-5)  # type: ignore[assignment]
+    learning_rate: float | Literal["auto"] = "auto"  # type: ignore[assignment]
     """Peak learning rate, reached after the warm-up.
 
     auto: 2e-5 for a hidden size of 4096 and a batch of 32. It is higher for narrower models and for fewer

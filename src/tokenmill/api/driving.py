@@ -72,6 +72,7 @@ from tokenmill.api.run_secrets import with_secrets
 from tokenmill.api.saved_command import (
     SavedCommand,
     describe_command,
+    load_for_run,
     read_command,
     read_moved_command,
     save_command,
@@ -113,7 +114,6 @@ from tokenmill.operations.progress import progress
 from tokenmill.operations.results import print_next, print_results, results_of
 from tokenmill.operations.tables import print_completion, print_views
 from tokenmill.operations.watch import JobView, Watcher, plain
-from tokenmill.recipes.for_run import load_for_run
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.recipes.lost_results import refuse_lost_results
 from tokenmill.recipes.read_checkpoints import refuse_outdated_checkpoints
@@ -248,7 +248,7 @@ def load_run(
     command = describe_command(recipe, [*full_overrides, *size_overrides])
     if not manner.keep_old_inputs:
         refuse_outdated_checkpoints(parse_overrides(command.overrides), run_dir)
-    loaded, recipe = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=manner.keep_old_inputs)
+    loaded = load_for_run(recipe, command.overrides, run_dir, may_omit_robots=manner.keep_old_inputs)
     loaded = releasing(loaded) if manner.release else loaded
     for line in describe_conflicts(recipe, full_overrides):
         print(f"warning: {line}", file=sys.stderr)
@@ -271,7 +271,7 @@ def _keep_finished_sizes(recipe: str, run_dir: str, overrides: Sequence[str]) ->
 
     run_url = storage.absolute(run_dir)
     command = describe_command(recipe, overrides)
-    filled, _ = load_for_run(recipe, command.overrides, run_dir)
+    filled = load_for_run(recipe, command.overrides, run_dir)
     return keep_finished_sizes(with_recorded_edits(filled, run_url), run_url)
 
 

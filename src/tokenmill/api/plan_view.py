@@ -32,6 +32,7 @@ from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, find_user_modules, site_of
 from tokenmill.api.planned_files import plan_files, print_planned_files
 from tokenmill.api.resuming.starts import describe_training_starts
+from tokenmill.api.saved_command import describe_command, load_for_run
 from tokenmill.api.tracking import with_tracking
 from tokenmill.api.tuning.row_checks import find_row_stops
 from tokenmill.api.unsplittable_files import describe_unsplittable_files
@@ -56,7 +57,6 @@ from tokenmill.operations.planning.summary import PlanSummary, summarize_plan
 from tokenmill.operations.planning.summary_text import print_summary
 from tokenmill.operations.tables import print_first_scripts, print_one_script, print_plan
 from tokenmill.recipes.flags.short_keys import describe_short_keys
-from tokenmill.recipes.for_run import load_for_run
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.run_folder.reporting import units
@@ -154,7 +154,7 @@ def load_for_plan(
     placement = placement or PlacementOptions()
     full_overrides = recipes.full_overrides(recipe, overrides)
     sized_overrides = with_budget_hardware(recipe, full_overrides, placement, hardware, run_dir)
-    loaded, recipe = load_for_run(recipe, sized_overrides, run_dir)
+    loaded = load_for_run(recipe, describe_command(recipe, sized_overrides).overrides, run_dir)
     modules = find_user_modules(placement)
     loaded = with_recorded_edits(loaded, storage.absolute(run_dir))
     try:

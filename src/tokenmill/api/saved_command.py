@@ -20,7 +20,7 @@ from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.short_keys import preview_overrides
-from tokenmill.recipes.for_run import load_for_run
+from tokenmill.recipes.for_run import RecipeCommand, load_command
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.run_folder.files.paths import find_run, is_run
@@ -96,11 +96,33 @@ def read_command(run_dir: str) -> SavedCommand:
 def read_recipe_values(run_dir: str) -> yaml_values.Values:
     """Return the values of a run's recipe file, with the run's saved overrides applied."""
     saved = read_command(run_dir)
+    return preview_overrides(_read_values(saved), saved.overrides)
+
+
+def _read_values(saved: SavedCommand) -> yaml_values.Values:
     if saved.text:
-        values = yaml_values.parse_yaml(saved.text, saved.recipe)
-    else:
-        values = yaml_values.load_yaml(_shipped_file(saved.recipe))
-    return preview_overrides(values, saved.overrides)
+        return yaml_values.parse_yaml(saved.text, saved.recipe)
+    return yaml_values.load_yaml(_shipped_file(saved.recipe))
+
+
+def load_for_run(
+    path: str, overrides: Sequence[str], run_dir: str, *, may_omit_robots: bool = True
+) -> Recipe:
+    """Load a recipe for a run folder, given its saved command. See ``recipes.for_run.load_command``."""
+
+    def read_saved() -> RecipeCommand | None:
+        if not storage.exists(storage.join(run_dir, COMMAND_JSON)):
+            return None
+        saved = read_command(run_dir)
+        return RecipeCommand(
+            values=_read_values(saved),
+            overrides=yaml_values.parse_overrides(saved.overrides),
+            working_dir=saved.working_dir,
+        )
+
+    values = yaml_values.load_yaml(recipes.find_recipe(path))
+    typed = RecipeCommand(values=values, overrides=yaml_values.parse_overrides(overrides))
+    return load_command(typed, run_dir, read_saved, may_omit_robots=may_omit_robots)
 
 
 def read_moved_command(run_dir: str) -> SavedCommand | None:
@@ -180,9 +202,8 @@ def load_changed(run_dir: str, overrides: Sequence[str]) -> tuple[Recipe, str, S
         _refuse_relative_inputs(new_overrides, working_dir, run_url)
     with contextlib.chdir(working_dir), use_input_home(Path(saved.installation)):
         with contextlib.suppress(InputError):  # an input may have moved, and a new override may say where to
-            _refuse_other_jobs(load_for_run(file, saved.overrides, run_url)[0], changed_command, run_url)
-        recipe, recipe_file = load_for_run(file, changed_command.overrides, run_url)
-        return recipe, recipe_file, changed_command
+            _refuse_other_jobs(load_for_run(file, saved.overrides, run_url), changed_command, run_url)
+        return load_for_run(file, changed_command.overrides, run_url), file, changed_command
 
 
 def _shipped_file(name: str) -> str:

@@ -89,14 +89,10 @@ def _describe_command(run_url: str) -> str:
 
 
 def _list_choices(run_record: RunRecord) -> list[tuple[str, str]]:
-    """Return the table rows for what the run fixed at its start, such as its edition."""
+    """Return the table rows for what the run fixed at its start."""
     if run_record.choices is None:
-        reason = (
-            "an earlier release started the run" if run_record.earlier_jobs else "`run` did not start the run"
-        )
-        return [("edition", f"{_UNKNOWN}: {reason}")]
+        return []
     return [
-        ("edition", str(run_record.choices.edition)),
         *((f"inputs.{name}", path) for name, path in run_record.choices.shipped_inputs.items()),
         (
             "no robots.txt check in",

@@ -43,10 +43,6 @@ T = TypeVar("T")
 Path = tuple[str, ...]
 _ADDED_DEFAULT = "tokenmill.added"
 """Field metadata key for the default value at which ``plain`` omits the field."""
-_WAS = "tokenmill.was"
-"""Field metadata key for the default that the field had in earlier releases."""
-_WAS_ADDED = "tokenmill.was_added"
-"""Field metadata key for whether earlier releases omitted a ``changed`` field at its former default."""
 _OUT_OF_RANGE = "a number is out of range"
 
 
@@ -487,35 +483,18 @@ def added_mapping() -> Any:
     return field(default_factory=dict, metadata={_ADDED_DEFAULT: {}})
 
 
-def changed(default: T, *, was: T, is_added: bool = False) -> T:
-    """Declare a field whose default was ``was`` in an earlier release.
-
-    A job that was started by such a release keeps its identity and the former value (see
-    ``compat.unrecorded``). This applies to runs without a run record. Changing a default today requires a new
-    edition instead.
-
-    ``is_added`` means that the field was declared with ``added``, so those releases omitted it at the former
-    default.
-    """
-    return field(default=default, metadata={_WAS: was, _WAS_ADDED: is_added})
-
-
-def plain(value: Any, *, former_defaults: bool = False) -> Any:
-    """Convert a dataclass to plain mappings, lists, strings and numbers. This is the inverse of ``build``.
-
-    With ``former_defaults``, a ``changed`` field that has its default value gets its former default instead.
-    """
+def plain(value: Any) -> Any:
+    """Convert a dataclass to plain mappings, lists, strings and numbers. This is the inverse of ``build``."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        pairs = _recorded_fields(value, former_defaults)
-        return {name: plain(inner, former_defaults=former_defaults) for name, inner in pairs}
+        return {name: plain(inner) for name, inner in _recorded_fields(value)}
     if isinstance(value, Mapping):
-        return {key: plain(item, former_defaults=former_defaults) for key, item in value.items()}
+        return {key: plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(item, former_defaults=former_defaults) for item in value]
+        return [plain(item) for item in value]
     return value
 
 
-def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, Any]]:
+def _recorded_fields(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the name and value of each field of a dataclass that ``plain`` keeps."""
     for config_field in dataclasses.fields(value):
         field_value = getattr(value, config_field.name)
@@ -523,9 +502,6 @@ def _recorded_fields(value: Any, former_defaults: bool) -> Iterator[tuple[str, A
         is_omitted = not config_field.init or (
             _ADDED_DEFAULT in metadata and field_value == metadata[_ADDED_DEFAULT]
         )
-        if former_defaults and _WAS in metadata:
-            field_value = metadata[_WAS] if field_value == config_field.default else field_value
-            is_omitted = metadata[_WAS_ADDED] and field_value == metadata[_WAS]
         if not is_omitted:
             yield config_field.name, field_value
 

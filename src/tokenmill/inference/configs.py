@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
-from tokenmill.config.values import added, changed
+from tokenmill.config.values import added
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_NEW_TOKENS, SkipSmokeTest
@@ -20,9 +20,9 @@ from tokenmill.parallel.parts import shrink_count
 class EngineConfig:
     """Options of the inference engine, which loads a model for scoring and generation."""
 
-    device: str = changed("auto", was="cpu")
+    device: str = "auto"
     """The device: auto (a GPU if the task has one), cpu, cuda (the local rank's GPU), or any torch device."""
-    dtype: str = changed("auto", was="float32")
+    dtype: str = "auto"
     """Dtype of the weights: float32, bfloat16, float64 or auto.
 
     auto is bfloat16 on a GPU that supports it, and float32 elsewhere.

@@ -8,6 +8,7 @@ Both files hold definitions. A job that runs beside a training also has the trai
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from tokenmill.migrations.editions import drop_former_config
 from tokenmill.migrations.entries import rename_entry
 from tokenmill.migrations.options import upgrade_job_options
 
@@ -16,6 +17,7 @@ Conversion = Callable[[dict[str, Any]], dict[str, Any]]
 
 _DEFINITION_CONVERSIONS: tuple[Conversion, ...] = (
     rename_entry,
+    drop_former_config,
     upgrade_job_options,
 )
 """The conversions of a job's definition, in order. Only the keys ``entry`` and ``config`` are certain."""

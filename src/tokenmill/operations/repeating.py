@@ -145,7 +145,9 @@ def begin_repetition(run_url: str, new_url: str) -> None:
     The new folder also inherits the original run's versions of remote inputs and removals.
     """
     choices = read_record(run_url).choices
-    record = RunRecord(repeats=run_url, choices=choices and RunChoices(edition=choices.edition))
+    record = RunRecord(
+        repeats=run_url, choices=choices and RunChoices(defaults_digest=choices.defaults_digest)
+    )
     storage.make_run_folder(new_url)
     _limit_permissions(run_url, new_url)
     write_record(new_url, record, is_first=True)

@@ -16,8 +16,9 @@ a changed draft. These modules do the loading::
     keys/              expands a short key, such as ``train.seed``, to its full key
     references         resolves ``${jobs.…}`` and ``${inputs.…}``
     building           imports every entry, builds its config and checks the names in the graph
-    upgrades           loads a recipe for a run folder, with the choices that the run has recorded
+    for_run            loads a recipe for a run folder, with the choices that the run has recorded
     begun              finds and applies those recorded choices
+    kept_jobs          keeps a run's recorded jobs when the shipped recipes or defaults have changed
     repetition         rebuilds the recorded jobs of a run, to compute them again
     conversion/        writes a recipe from a config of nanotron or TRL
     role_checks        gives a custom entry the checks and estimates of its role
@@ -27,7 +28,7 @@ The passes that add or complete jobs::
     given_inputs/      resolves variables, Hub names and run folders in the inputs that the user typed
     benchmarks         expands the section ``benchmarks``, with ``benchmarks_config`` and ``preflight``
     samplers           adds the vLLM servers of a reinforcement learning job
-    editions           applies the defaults that are new in an edition
+    job_defaults       writes the defaults that the config classes do not have
     divided_jobs       copies options among the jobs that make up a Bloom filter or a publication
     kto                prepares labelled examples for the loss ``kto``
     corpus/            applies the option ``language`` and the input ``earlier``

@@ -178,13 +178,14 @@ def _find_job(recipe: Recipe, name: str) -> Job:
 def _keep_constant_decay(recipe: Recipe, name: str, run_url: str) -> Recipe:
     """Remove a ``last_weight_decay`` that equals ``weight_decay``, if the job has begun without it.
 
-    ``OptimizerConfig.pin_defaults`` sets it for a written ``weight_decay``, which earlier releases did not.
+    ``OptimizerConfig.pin_defaults`` sets it for a written ``weight_decay``.
+    A job that has applied the decay without it already trains in that way.
     """
     job = _find_job(recipe, name)
     config = _without_constant_decay(job.config)
     if config == job.config or is_job(lay_out(recipe, run_url)[name].folder.url):
         return recipe
-    earlier_job = replace(job, config=config, former_config=_without_constant_decay(job.former_config))
+    earlier_job = replace(job, config=config)
     earlier = replace(recipe, jobs=tuple(earlier_job if other is job else other for other in recipe.jobs))
     return earlier if _has_applied_decay(lay_out(earlier, run_url)[name]) else recipe
 
@@ -265,11 +266,7 @@ def select_size_pins(pins: Sequence[str]) -> list[str]:
 
 def with_pins(recipe: Recipe, job: Job, pins: Sequence[str]) -> Recipe:
     """Return a copy of the recipe in which the ``explicit_defaults`` of ``job`` are ``pins``."""
-    changed = replace(
-        job,
-        config=_replace_pins(job.config, list(pins)),
-        former_config=_replace_pins(job.former_config, list(pins)),
-    )
+    changed = replace(job, config=_replace_pins(job.config, list(pins)))
     return replace(recipe, jobs=tuple(changed if other.name == job.name else other for other in recipe.jobs))
 
 

@@ -168,12 +168,8 @@ def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     job = build_job(name, written, place)
     function, cls = yaml_values.load_entry(job.entry, str(place.at("entry")))
     built = _record_written_defaults(yaml_values.build(cls, job.config, place.at("config")), job.config, job)
-    # Keep the config under earlier defaults too, if those defaults would give other values.
     current_config = yaml_values.plain(built)
-    former_config = yaml_values.plain(built, former_defaults=True)
-    job = replace(
-        job, config=current_config, former_config={} if former_config == current_config else former_config
-    )
+    job = replace(job, config=current_config)
     ports = ports_of(function, built)
     job = replace(job, declared_kind=declare_kind(job.entry, current_config, ports))
     # Mark the shard and resource sizes that the recipe does not set, so that they are chosen later.

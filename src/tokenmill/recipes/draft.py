@@ -35,8 +35,6 @@ class RecipeDraft:
     """The URL of the run for which the recipe is loaded, if that run already exists."""
     is_for_estimate: bool = False
     """Whether to read the given remote models and runs for their sizes, even without ``need_inputs``."""
-    edition: int | None = None
-    """The edition whose defaults the recipe gets. None means the latest edition."""
     name: str = ""
     tracking: Mapping[str, Any] | None = None
     secrets: Mapping[str, str] = field(default_factory=dict)

@@ -18,19 +18,15 @@ from tokenmill.config import yaml_values
 from tokenmill.config.yaml_values import Place, Values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
-from tokenmill.recipes.job_defaults import file_of_edition
-from tokenmill.run_folder.record.fields import EDITION
 
 _KEY = "extends"
 _SHIPPED_RECIPES = HOME / "configs" / "recipes"
 
 
-def complete_extended_jobs(values: Values, edition: int | None = None) -> Values:
+def complete_extended_jobs(values: Values) -> Values:
     """Return a recipe file in which each job that extends another has the keys of that job.
 
-    Args:
-        values: the file. Malformed jobs are left to the loader's checks.
-        edition: the edition of the shipped recipes, so that a run keeps its jobs; None is the latest.
+    Malformed jobs are left to the loader's checks.
 
     Raises:
         ConfigError: a job extends a recipe or a job that does not exist.
@@ -41,7 +37,7 @@ def complete_extended_jobs(values: Values, edition: int | None = None) -> Values
     completed = {}
     for name, job in written.items():
         if isinstance(job, Mapping) and _KEY in job:
-            inherited = _read_shipped_job(job[_KEY], edition or EDITION, values.place.at("jobs", name, _KEY))
+            inherited = _read_shipped_job(job[_KEY], values.place.at("jobs", name, _KEY))
             overrides = {key: value for key, value in job.items() if key != _KEY}
             completed[name] = _merge(inherited, overrides)
     if not completed:
@@ -54,11 +50,11 @@ def list_shipped_entries() -> dict[str, str]:
     return {
         f"{recipe}.{name}": job["entry"]
         for recipe in sorted(_list_shipped_recipes())
-        for name, job in _read_shipped_jobs(recipe, EDITION).items()
+        for name, job in _read_shipped_jobs(recipe).items()
     }
 
 
-def _read_shipped_job(reference: object, edition: int, place: Place) -> dict[str, Any]:
+def _read_shipped_job(reference: object, place: Place) -> dict[str, Any]:
     recipe, _, job = str(reference).partition(".")
     if not isinstance(reference, str) or not job:
         raise ConfigError(
@@ -70,7 +66,7 @@ def _read_shipped_job(reference: object, edition: int, place: Place) -> dict[str
     names = _list_shipped_recipes()
     if recipe not in names:
         raise yaml_values.unknown("shipped recipe", recipe, names, place)
-    jobs = _read_shipped_jobs(recipe, edition)
+    jobs = _read_shipped_jobs(recipe)
     if job not in jobs:
         raise yaml_values.unknown(f"job of {recipe}", job, jobs, place)
     return copy.deepcopy(dict(jobs[job]))
@@ -82,9 +78,9 @@ def _list_shipped_recipes() -> tuple[str, ...]:
 
 
 @functools.cache
-def _read_shipped_jobs(recipe: str, edition: int) -> Mapping[str, Mapping[str, Any]]:
-    values = yaml_values.load_yaml(file_of_edition(str(_SHIPPED_RECIPES / f"{recipe}.yaml"), edition))
-    return dict(complete_extended_jobs(values, edition).mapping["jobs"])
+def _read_shipped_jobs(recipe: str) -> Mapping[str, Mapping[str, Any]]:
+    values = yaml_values.load_yaml(str(_SHIPPED_RECIPES / f"{recipe}.yaml"))
+    return dict(complete_extended_jobs(values).mapping["jobs"])
 
 
 def _merge(inherited: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:

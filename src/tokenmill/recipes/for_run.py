@@ -1,130 +1,201 @@
-"""Load a recipe for a run folder, so that a run's original command continues it after an upgrade.
+"""Load a recipe for a run folder, so that a run's original command continues it.
 
-    command + the run's RunChoices ──▶ the file and defaults of its edition ──▶ passes ──▶ ``begun`` ──▶ jobs
+    command + the run's RunChoices ──▶ passes ──▶ ``begun`` ──▶ ``kept_jobs`` ──▶ jobs
 
 The API uses this module whenever it loads a recipe to run or plan it in a folder. ``RunChoices`` are the
-things besides the command that determine a run's jobs, such as its edition. The recipe carries the choices to
-the driver, which records them. The module ``recipes.begun`` applies several of them. The user gets a warning
-if the run keeps an earlier edition. A run that began without the robots.txt records of its crawl continues
-without them only under ``resume`` or ``--keep-old-inputs``.
+things besides the command that determine a run's jobs, such as the paths of shipped inputs. The recipe
+carries the choices to the driver, which records them. The module ``recipes.begun`` applies several of them.
+If tokenmill's recipes or defaults may have changed since the run started, ``recipes.kept_jobs`` keeps the
+recorded jobs.
+
+A run that began without the robots.txt records of its crawl continues without them only under ``resume`` or
+``--keep-old-inputs``.
 """
 
 import contextlib
+import functools
+import hashlib
 import logging
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 
+import tokenmill
 from tokenmill import storage
+from tokenmill.commit import find_commit
 from tokenmill.config import yaml_values
-from tokenmill.errors import ConfigError, InputChangedError, InputError
+from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.references.edits import with_recorded_edits
-from tokenmill.recipes import begun
+from tokenmill.executors.references.finder import HOME
+from tokenmill.recipes import begun, kept_jobs
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
-from tokenmill.recipes.job_defaults import file_of_edition
-from tokenmill.recipes.loading import find_recipe, load_edition, recipe_of_values, select_understood
+from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
 from tokenmill.recipes.robots import FOUND_INPUT
-from tokenmill.run_folder.files.paths import is_run, list_folder_names
+from tokenmill.run_folder.files.paths import is_run, locate_run_file
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.record.fields import EDITION, RunChoices
+from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.record.fields import RunChoices
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_earlier_runs
 
 _log = logging.getLogger("tokenmill.driver")
+_find_loaded_commit = functools.cache(find_commit)  # a later git checkout does not change the loaded code
 
 
-def load_for_run(
-    path: str, overrides: Sequence[str], run_dir: str, *, may_omit_robots: bool = True
-) -> tuple[Recipe, str]:
-    """Load the recipe for a run folder, which need not exist yet. Nothing is written.
+@dataclass(frozen=True, kw_only=True)
+class RecipeCommand:
+    """A recipe file and the overrides of a command."""
 
-    The first two arguments and the errors are those of ``load_recipe``. An override that the run's edition
-    does not understand is a ``ConfigError``. Without ``may_omit_robots``, it is an ``InputChangedError`` if
-    the crawl has robots.txt records that the run began without.
+    values: yaml_values.Values
+    overrides: Sequence[yaml_values.Override]
+    working_dir: str = "."
+    """The working directory that relative paths refer to."""
 
-    Returns:
-        The recipe, and the file or name that it was loaded from.
+
+def load_command(
+    typed: RecipeCommand,
+    run_dir: str,
+    read_saved: Callable[[], RecipeCommand | None],
+    *,
+    may_omit_robots: bool = True,
+) -> Recipe:
+    """Load a command's recipe for a run folder, which need not exist yet. Nothing is written.
+
+    Args:
+        typed: the command.
+        run_dir: the run folder.
+        read_saved: returns the command that the run was last started with, or None if it has saved none. It
+            is called only if tokenmill's recipes or defaults may have changed since the run started.
+        may_omit_robots: whether the run may continue without robots.txt records that its crawl has.
+
+    Raises:
+        ConfigError: as in ``load_recipe``, or the command's change cannot be applied to the recorded jobs.
+        InputChangedError: the crawl has robots.txt records that the run began without and may not omit.
     """
     run_url = storage.absolute(run_dir)
-    url = find_recipe(path)
-    parsed = yaml_values.parse_overrides(overrides)
-    record = read_record(run_url)
-    choices = record.choices or RunChoices()
-    is_certain = True
-    # The run has no recorded choices, so infer them from its job folders.
-    if record.choices is None and is_run(run_url):
-        from tokenmill.compat.unrecorded.editions import guess_choices, guess_current_choices
-
-        if record.earlier_jobs or record.repeats:  # a repetition has the jobs of its original's release
-            folder_names = record.earlier_jobs or list_folder_names(run_url)
-            choices, is_certain = guess_choices(url, parsed, run_url, folder_names)
-        else:  # run_recipe began the run, which has had a record from the start
-            choices = guess_current_choices(url, parsed, run_url)
+    choices = _read_choices(run_url)
+    digest = digest_defaults()
     with _each_warning_once():
-        recipe = _load_with_choices(url, parsed, run_url, choices, may_omit_robots=may_omit_robots)
+        if is_run(run_url) and choices.defaults_digest != digest:
+            recipe, loaded = _load_with_kept_jobs(typed, read_saved(), run_url, choices, may_omit_robots)
+        else:
+            recipe = _load_with_choices(typed, run_url, choices, may_omit_robots=may_omit_robots)
+            loaded = recipe
     _refuse_own_result(recipe, run_url)
-    if record.earlier_jobs:
-        _report_earlier_jobs(recipe, run_url)
-    if is_certain:
-        recipe = replace(recipe, choices=begun.update_choices(choices, recipe, parsed, run_url))
-    if choices.edition == EDITION:
-        return recipe, path
-    _report_earlier_edition(recipe)
-    return recipe, file_of_edition(url, choices.edition)
+    # A run that differs from its command must keep its jobs under every later command too.
+    choices = replace(choices, defaults_digest=digest if recipe is loaded else "")
+    return replace(recipe, choices=begun.update_choices(choices, recipe, typed.overrides, run_url))
 
 
 def load_evaluation(
     values: yaml_values.Values, overrides: Sequence[yaml_values.Override], run_dir: str
 ) -> Recipe:
-    """Return the recipe of ``tokenmill evaluate``, which has no file, in the edition of its run folder."""
-    run_url = storage.absolute(run_dir)
-    choices = read_record(run_url).choices
-    if choices is None:  # the guess is not recorded, since it holds only for these models and tasks
-        from tokenmill.compat.unrecorded.editions import guess_evaluation_edition
+    """Return the recipe of ``tokenmill evaluate``, which has no file, for its run folder.
 
-        edition = guess_evaluation_edition(values, overrides, run_url)
-    else:
-        edition = choices.edition
-    recipe = recipe_of_values(values, overrides, edition=edition)
-    if edition != EDITION:
-        _report_earlier_edition(recipe)
+    The same evaluation keeps its recorded jobs. One with other models or options gets today's defaults.
+    """
+    run_url = storage.absolute(run_dir)
+    choices = read_record(run_url).choices or RunChoices()
+    digest = digest_defaults()
+    evaluation_digest = hashlib.sha256(ascii((values.mapping, overrides)).encode()).hexdigest()
+    loaded = recipe_of_values(values, overrides)
+    recipe = loaded
+    if (
+        is_run(run_url)
+        and choices.defaults_digest != digest
+        and choices.evaluation_digest == evaluation_digest
+    ):
+        recipe = kept_jobs.change_recorded_jobs(loaded, loaded, run_url)
+    defaults_digest = digest if recipe is loaded else ""
+    choices = replace(choices, defaults_digest=defaults_digest, evaluation_digest=evaluation_digest)
     return replace(recipe, choices=choices)
 
 
-def _report_earlier_edition(recipe: Recipe) -> None:
-    _log.warning(
-        "this run began with an earlier edition of the recipe %s or of its defaults, and keeps that edition, "
-        "so finished work is not repeated. To use the new recipe, choose another --run-dir",
-        recipe.name,
+def digest_defaults() -> str:
+    """Return a digest of tokenmill's version, commit and shipped recipes, which changes with any default."""
+    digest = hashlib.sha256(f"{tokenmill.__version__} {_find_loaded_commit()}".encode())
+    for path in sorted((HOME / "configs" / "recipes").glob("*.yaml")):
+        digest.update(path.read_bytes())
+    return digest.hexdigest()
+
+
+def _read_choices(run_url: str) -> RunChoices:
+    """Return a run's recorded choices. If it has none, they are derived from its recorded jobs."""
+    record = read_record(run_url)
+    if record.choices or not is_run(run_url):
+        return record.choices or RunChoices()
+    recorded = yaml_values.build(Recipe, read_run(run_url)["recipe"], locate_run_file(run_url))
+    is_same_code = all(
+        software.release == tokenmill.__version__ and software.commit in ("", _find_loaded_commit())
+        for software in record.software[:1]
     )
+    choices = RunChoices(
+        defaults_digest=digest_defaults() if is_same_code else "",
+        without_robots=begun.list_without_robots(lay_out(recorded, run_url).values()),
+    )
+    return begun.update_choices(choices, recorded, (), run_url)
+
+
+def _load_with_kept_jobs(
+    typed: RecipeCommand,
+    saved: RecipeCommand | None,
+    run_url: str,
+    choices: RunChoices,
+    may_omit_robots: bool,
+) -> tuple[Recipe, Recipe]:
+    """Load a command for a run that may have started with other recipes or defaults.
+
+    Returns:
+        The recorded jobs with the user's changes, and the recipe as today's code loads it. They are the same
+        object if they have the same jobs.
+    """
+    try:
+        loaded = _load_with_choices(typed, run_url, choices, may_omit_robots=may_omit_robots)
+    except ConfigError:
+        if saved:  # if the saved command fails too, no typed command can continue the run
+            kept_jobs.load_saved(_make_loadable(saved, run_url, choices), typed.overrides, run_url)
+        raise
+    is_other_recipe = loaded.name != read_run(run_url)["name"]  # the driver refuses it
+    if is_other_recipe or kept_jobs.has_recorded_jobs(loaded, run_url):
+        return loaded, loaded
+    if saved is None:
+        raise kept_jobs.explain_refusal("it has no saved command to compare this one with", run_url)
+    recipe = kept_jobs.apply_command(
+        loaded, _make_loadable(typed, run_url, choices), _make_loadable(saved, run_url, choices), run_url
+    )
+    if FOUND_INPUT in loaded.inputs and FOUND_INPUT not in recipe.inputs:
+        _report_omitted_robots(run_url, is_accepted=may_omit_robots)
+    return recipe, loaded
+
+
+def _make_loadable(command: RecipeCommand, run_url: str, choices: RunChoices) -> kept_jobs.LoadableCommand:
+    def load(overrides: Sequence[yaml_values.Override]) -> Recipe:
+        with contextlib.chdir(command.working_dir if os.access(command.working_dir, os.X_OK) else "."):
+            return _load_with_choices(
+                replace(command, overrides=overrides), run_url, choices, may_omit_robots=True
+            )
+
+    return kept_jobs.LoadableCommand(values=command.values, overrides=command.overrides, load=load)
 
 
 def _load_with_choices(
-    url: str,
-    overrides: Sequence[yaml_values.Override],
-    run_url: str,
-    choices: RunChoices,
-    *,
-    may_omit_robots: bool,
+    command: RecipeCommand, run_url: str, choices: RunChoices, *, may_omit_robots: bool
 ) -> Recipe:
-    """Load a recipe in the run's edition, and apply the run's other recorded choices."""
+    """Load a recipe with today's defaults, and apply the run's recorded choices."""
+    overrides = command.overrides
     pinned = pin_read_checkpoints(overrides, run_url)
     begun_run = run_url if is_run(run_url) else ""
 
     def load(*more: yaml_values.Override) -> Recipe:
-        loaded = load_edition(url, [*pinned.overrides, *more], choices.edition, begun_run=begun_run)
+        loaded = recipe_of_values(command.values, [*pinned.overrides, *more], begun_run=begun_run)
         recipe = pinned.restore(loaded)
         recipe = with_recorded_edits(recipe, run_url)
         recipe = begun.keep_shipped_inputs(recipe, choices.shipped_inputs, overrides, run_url)
         return keep_prepared_questions(begun.keep_cached_models(recipe, run_url), run_url)
 
-    try:
-        recipe = load()
-    except (ConfigError, InputError):
-        if choices.edition != EDITION:
-            _refuse_newer_overrides(url, overrides, run_url, choices.edition)
-        raise
+    recipe = load()
     if choices.without_robots and FOUND_INPUT in recipe.inputs:
         recipe_without_robots = load(yaml_values.Override.from_value("inputs.robots_txt", "none"))
         # Leave the records out only if that keeps an existing extraction job. An extraction that has to
@@ -167,34 +238,6 @@ def _refuse_own_result(recipe: Recipe, run_url: str) -> None:
             expected="a folder for each crawl",
             got=run_url,
             fix="choose another --run-dir",
-        )
-
-
-def _refuse_newer_overrides(
-    url: str, overrides: Sequence[yaml_values.Override], run_url: str, edition: int
-) -> None:
-    """Raise ConfigError for overrides that the latest edition accepts but the run's edition does not."""
-    accepted = select_understood(url, overrides, edition)
-    too_new = [
-        override for override in select_understood(url, overrides, EDITION) if override not in accepted
-    ]
-    if too_new:
-        raise ConfigError(
-            "this run began with an earlier edition of the recipe, which does not have this setting",
-            where=run_url,
-            expected=f"settings of {file_of_edition(url, edition)}",
-            got=", ".join(f"--set {override.key}" for override in too_new),
-            fix="remove this override to continue the run; to use the new recipe, choose another --run-dir",
-        )
-
-
-def _report_earlier_jobs(recipe: Recipe, run_url: str) -> None:
-    """Warn about the jobs that keep values from the earlier release that started them."""
-    nodes = lay_out(recipe, run_url)
-    if kept := [job.name for job in recipe.jobs if nodes[job.name].job != job]:
-        _log.warning(
-            "these jobs keep the defaults or shard sizes of the release that started them: %s",
-            ", ".join(kept),
         )
 
 

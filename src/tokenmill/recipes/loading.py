@@ -4,7 +4,6 @@ The commands and the Python API call this module. A recipe file is read into a d
 overrides, goes through the stages of ``recipes.stages``, and is then built into a checked ``Recipe``.
 """
 
-import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,7 +13,7 @@ from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.values import Place
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError
 from tokenmill.executors.references.named_files import find, is_path, named_files
 from tokenmill.executors.references.task_limit import with_task_limits
 from tokenmill.executors.sites.section import SiteSection
@@ -32,7 +31,6 @@ from tokenmill.recipes.flags.declared import list_presets, read_options
 from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.short_keys import describe_short_keys, expand_overrides, preview_overrides
 from tokenmill.recipes.given_tokenizer import IMPORTER, replacing_inputs
-from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.recipes.listed_inputs import concatenate_listed_inputs
 from tokenmill.recipes.mixture_targets import refuse_targets_in_sources
 from tokenmill.recipes.optional_jobs import choose_optional_jobs
@@ -162,21 +160,20 @@ def recipe_of_values(
     *,
     need_inputs: bool = True,
     sweep: Mapping[str, Any] | None = None,
-    edition: int | None = None,
     is_for_estimate: bool = False,
     begun_run: str = "",
 ) -> Recipe:
-    """Build a recipe from the parsed values of its file, with the defaults of an edition.
+    """Build a recipe from the parsed values of its file.
 
     The other arguments and the errors are those of ``load_recipe``. For ``is_for_estimate``, see
     ``RecipeDraft``.
     """
-    values = complete_extended_jobs(values, edition)
+    values = complete_extended_jobs(values)
     overrides = expand_overrides(values, [*overrides, *overrides_of_mapping(sweep or {})])
     sweep_section, values, overrides = read_section(values, overrides)
 
     def read(draft_overrides: Sequence[str]) -> RecipeDraft:
-        draft = read_draft(values, draft_overrides, need_inputs=need_inputs, edition=edition)
+        draft = read_draft(values, draft_overrides, need_inputs=need_inputs)
         return replace(draft, is_for_estimate=is_for_estimate, begun_run=begun_run)
 
     recipe = (
@@ -214,26 +211,6 @@ def load_without_data(path: str, overrides: Sequence[str]) -> Recipe:
     return recipe_of_values(values, [*overrides, *url_overrides], need_inputs=False, is_for_estimate=True)
 
 
-def load_edition(
-    url: str, overrides: Sequence[str], edition: int, *, need_inputs: bool = True, begun_run: str = ""
-) -> Recipe:
-    """Load a recipe with the file and the defaults that it had in an edition."""
-    values = yaml_values.load_yaml(file_of_edition(url, edition))
-    return recipe_of_values(values, overrides, need_inputs=need_inputs, edition=edition, begun_run=begun_run)
-
-
-def select_understood(
-    url: str, overrides: Sequence[yaml_values.Override], edition: int
-) -> list[yaml_values.Override]:
-    """Return the overrides that an edition of a recipe accepts, by loading it with each one in turn."""
-    accepted: list[yaml_values.Override] = []
-    for override in overrides:
-        with contextlib.suppress(ConfigError, InputError):
-            load_edition(url, [*accepted, override], edition, need_inputs=False)
-            accepted.append(override)
-    return accepted
-
-
 def _finish(draft: RecipeDraft) -> Recipe:
     """Take a draft through all stages, and build its jobs."""
     drafts = [draft]
@@ -256,11 +233,9 @@ def _finish(draft: RecipeDraft) -> Recipe:
     return with_task_limits(with_import_memory(recipe, keep=jobs_with_memory))
 
 
-def read_draft(
-    values: yaml_values.Values, overrides: Sequence[str], *, need_inputs: bool, edition: int | None = None
-) -> RecipeDraft:
+def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inputs: bool) -> RecipeDraft:
     """Return the draft of a recipe file, with its overrides and its references between jobs resolved."""
-    values = complete_extended_jobs(values, edition)
+    values = complete_extended_jobs(values)
     # An input that the file sets to [] is optional. Find these before the overrides replace that value.
     written_inputs = values.mapping.get("inputs")
     optional = []
@@ -286,7 +261,6 @@ def read_draft(
         secrets=file.secrets,
         place=values.place,
         need_inputs=need_inputs,
-        edition=edition,
         data_input=RecipeOutline(values).data_input,
         optional_inputs=frozenset(optional),
         overrides=tuple(parsed),

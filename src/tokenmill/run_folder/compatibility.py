@@ -1,19 +1,15 @@
 """Keep existing runs reproducible when a new release of tokenmill changes its behaviour.
 
-``Change`` lists the changes that older runs must not get. Recipes and jobs call ``has_change`` to choose
-between the old and the new behaviour. Two version numbers decide:
+``Change`` lists the changes that older runs must not get. Jobs call ``has_change`` to choose
+between the old and the new behaviour.
 
-- A run records its *edition*, which decides what jobs a recipe has. The run keeps these jobs.
-- A job records its *revision*, which decides what bytes its entry writes. A later shard, a repair and a
-  repetition of the job therefore write the same bytes again.
+A job records its *revision*, which decides what bytes its entry writes. A later shard, a repair and a
+repetition of the job therefore write the same bytes again.
 
 A *repetition* is a run made by ``tokenmill repeat``, and its *original* is the run that it repeats.
 
-Neither number covers the layout of a job folder. That is versioned by ``ledger.FORMAT``, and a repetition
+The revision does not cover the layout of a job folder. That is versioned by ``ledger.FORMAT``, and a repetition
 gets the current layout.
-
->>> has_change(5, Change.SCORED_TOOL_CALLS), has_change(6, Change.SCORED_TOOL_CALLS)
-(False, True)
 """
 
 import enum
@@ -27,67 +23,14 @@ from tokenmill.run_folder.reading import find_original, folders_of, list_job_fol
 
 
 class _Since:
-    """The edition or the revision that introduced a change. The number that does not apply is 0."""
+    """The revision that introduced a change."""
 
-    def __init__(self, *, edition: int = 0, revision: int = 0) -> None:
-        self.edition = edition
+    def __init__(self, *, revision: int) -> None:
         self.revision = revision
 
 
 class Change(enum.Enum):
-    """A change of behaviour that applies from a given edition or revision on.
-
-    Changes to the files of the built-in recipes are kept in ``configs/recipes/earlier`` instead.
-    """
-
-    SECOND_BLOCK_VERSIONS = _Since(edition=2)
-    """The block ``pii`` and the fast extractor default to their version 2."""
-    SOURCES_AS_LISTED = _Since(edition=2)
-    """Tokenizing by source takes each listed path as one source."""
-    YIELD_OF_OTHER_CRAWLS = _Since(edition=3)
-    """A recipe's budget expects more text from web pages that are not from Common Crawl."""
-    RECORDED_RUNS = _Since(edition=3)
-    """``run_recipe`` writes a record of the run."""
-    MORE_CRAWLERS_IN_BLOCKS = _Since(edition=4)
-    """The blocks ``consent`` and ``robots_txt`` know three more crawlers, and accept typos in robots.txt."""
-    EVALUATION_DEFAULTS = _Since(edition=5)
-    """``tokenmill evaluate`` uses the defaults that it gave every run before it recorded editions."""
-    HELDOUT_BY_NEAR_COPIES = _Since(edition=6)
-    """Fine-tuning keeps near-duplicate rows in one split, and holds out enough rows if no share is set."""
-    EXACT_VALIDATION_INTERVAL = _Since(edition=6)
-    """Fine-tuning uses an explicitly set validation interval even if the run is short."""
-    EXPORTED_PROMPT_DEFAULTS = _Since(edition=6)
-    """An export writes the prompt defaults of a training run into the chat template."""
-    TRAINED_PROMPT = _Since(edition=6)
-    """A job that chats with a checkpoint uses the prompt settings that it was trained with."""
-    MODELS_READ_IN_PLACE = _Since(edition=6)
-    """Evaluations and exports read an external model without copying it."""
-    SCORED_TOOL_CALLS = _Since(edition=6)
-    """An evaluation scores the conversations that end in a tool call."""
-    SECOND_LICENCE_VERSION = _Since(edition=7)
-    """The reader of source code no longer ignores licence terms that it does not recognize."""
-    YIELD_BY_FILE_KIND = _Since(edition=7)
-    """A recipe's budget expects no text from skipped files, and little text from Office files."""
-    EXACT_EXPORTED_TOKENIZER = _Since(edition=8)
-    """An export names a tokenizer class that gives the same token ids in transformers as in training."""
-    PAGES_WITHOUT_STUBS = _Since(edition=9)
-    """``sample://pages`` is an alias of ``sample://pages-v2``."""
-    INHERITED_SEED = _Since(edition=9)
-    """A training run that continues a checkpoint's data inherits its seed."""
-    DATASET_SPLITS = _Since(edition=10)
-    """A data set in a folder has splits, as on the Hub, and its test split does not become training data."""
-    MEASURED_LANGUAGE_THRESHOLDS = _Since(edition=10)
-    """``--language`` gives each language the threshold that was measured for it."""
-    NAMES_AFTER_EARLIER_RUNS = _Since(edition=10)
-    """With ``--earlier``, new files keep the folder names that distinguish them from earlier files."""
-    OWN_ROWS_AS_TRAINED = _Since(edition=10)
-    """The user's own rows get the columns and prompt settings that a model was trained with."""
-    ONE_EVALUATION = _Since(edition=10)
-    """The recipe ``evaluate`` has the jobs of ``tokenmill evaluate``, and scores a run's best step."""
-    METRIC_AT_VALIDATION = _Since(edition=10)
-    """A fine-tuning measures the metric of its task at each validation."""
-    FASTER_EXTRACTION = _Since(edition=10)
-    """A recipe's budget expects the faster trafilatura, and the time that ``page_language`` saves."""
+    """A change of behaviour that applies from a given revision on."""
 
     PROVENANCE = _Since(revision=2)
     """Token shards record where each document came from."""
@@ -165,19 +108,9 @@ is the name of a job folder that existed before the last ``repeat``, or else the
 _revisions: weakref.WeakKeyDictionary[JobFolder, list[int]] = weakref.WeakKeyDictionary()
 
 
-def has_change(subject: Task | JobFolder | int | None, change: Change) -> bool:
-    """Return whether a change of behaviour applies to a recipe or a job.
-
-    Args:
-        subject: for a change tied to an edition, the recipe's edition, where None means the current one. For
-            a change tied to a revision, the job's folder or one of its tasks.
-        change: the change to look up.
-    """
+def has_change(subject: Task | JobFolder, change: Change) -> bool:
+    """Return whether a change of behaviour applies to a job, given its folder or one of its tasks."""
     since = change.value
-    if subject is None or isinstance(subject, int):
-        assert since.edition, f"{change} depends on a job, not on an edition"
-        return subject is None or subject >= since.edition
-    assert since.revision, f"{change} depends on an edition, not on a job"
     folder = subject if isinstance(subject, JobFolder) else open_job_folder(subject)
     revision, *originals = _read_revisions(folder)
     # An exact repetition behaves as its original, which may be a repetition too.

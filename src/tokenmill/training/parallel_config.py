@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, Self
 
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.models.transformer_config import TransformerConfig, check_tensor_parallel
@@ -58,7 +58,7 @@ class ParallelConfig:
 
     The groups are replicas of each other (HSDP). 0 puts all of these ranks into one group.
     """
-    recompute: Literal["auto", "none", "selective", "full"] = changed("auto", was="none")
+    recompute: Literal["auto", "none", "selective", "full"] = "auto"
     """Activations that each transformer block recomputes in the backward pass.
 
     ``full`` recomputes all of them, and ``selective`` all but the outputs of matmuls and attention. ``auto``

@@ -8,7 +8,7 @@ subclass redeclares an option only to give it a different default.
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
-from tokenmill.config.values import added, changed, check_range, plain
+from tokenmill.config.values import added, check_range, plain
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import NUM_SMOKE_STEPS
 from tokenmill.run_folder.files.checkpoint_index import NUM_KEPT_CHECKPOINTS
@@ -22,7 +22,7 @@ from tokenmill.training.parallel_config import ParallelConfig
 class ComputeOptions:
     """Options of a job that runs a model on a gang of ranks."""
 
-    dtype: Literal["auto", "float32", "bfloat16", "float64"] = learning(changed("auto", was="float32"))
+    dtype: Literal["auto", "float32", "bfloat16", "float64"] = learning("auto")
     """Dtype of weights and activations. Gradients and optimizer state are at least float32.
 
     ``auto`` is bfloat16 on a GPU that supports it, and otherwise float32. A pretraining run that continues an

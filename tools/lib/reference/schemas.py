@@ -135,8 +135,7 @@ def _complete_job(builder: SchemaBuilder, entries: Mapping[str, type[Any]]) -> N
     del keys["branched_from"]  # `resume` chooses it
     del keys["declared_kind"]  # the entry declares it
     del builder.definitions["JobKind"]
-    for key in ("former_config", "sized"):  # the loader sets these
-        keys[key]["doNotSuggest"] = True
+    keys["sized"]["doNotSuggest"] = True  # the loader sets it
     # The loader replaces a list by one source before it builds the job.
     description = keys["inputs"]["description"].removesuffix(".") + "; for documents also a list of these."
     keys["inputs"]["description"] = description

@@ -36,7 +36,7 @@ from tokenmill.alignment.preferences.losses import (
 from tokenmill.alignment.session import open_session
 from tokenmill.alignment.verdict.scores import CHOSEN_LOSS, PREFERENCE
 from tokenmill.alignment.weights import Role
-from tokenmill.config.values import changed, check_range
+from tokenmill.config.values import check_range
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import checker, estimator
 from tokenmill.operations.training_outline import PREFERENCE_METHODS
@@ -69,7 +69,7 @@ class DpoConfig(OfflineConfig):
     """Weight of the chosen answers' negative log-likelihood, added to a pairwise loss. orpo adds 1 to it."""
     desirable_weight: float = 1.0
     """For kto: the weight of a desirable answer relative to an undesirable one."""
-    learning_rate: float | Literal["auto"] = changed("auto", was=1e-6)
+    learning_rate: float | Literal["auto"] = "auto"
     """Peak learning rate, reached after the warm-up.
 
     auto: 1e-6 for a hidden size of 4096 and a batch of 32. It is higher for narrower models and for fewer

@@ -19,7 +19,7 @@ from tokenmill.alignment.reinforcement.rewards import (
     name_terms,
 )
 from tokenmill.alignment.reinforcement.sampling import can_sample, check_sampling
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.inference.vllm_config import MIN_TEMPERATURE
@@ -89,7 +89,7 @@ class OnPolicyConfig(TuningConfig, SamplingOptions):
     """Tools that the policy can call over several turns. Null: an answer is a single turn."""
     beta: float = 0.05
     """Weight of the KL penalty against the reference model. With 0, no reference model is loaded."""
-    offload: bool | Literal["auto"] = execution(changed("auto", was=False, is_added=True))
+    offload: bool | Literal["auto"] = execution("auto")
     """Save GPU memory by never holding the reference model and the gradients at the same time.
 
     The reference is then read from its checkpoint in every step, and the gradients are freed between steps.

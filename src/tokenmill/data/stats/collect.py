@@ -18,7 +18,7 @@ import numpy as np
 
 from tokenmill import storage
 from tokenmill.base.extras import optional
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.groups import Kind, domain_of, group_of, suffix_of
@@ -72,7 +72,7 @@ class StatisticsConfig:
     """Name of the input that has a tokenizer.json. If empty, tokens are not counted."""
     values: bool = True
     """Whether to also write each document's measures to a Parquet file."""
-    max_groups: int = changed(1000, was=0, is_added=True)
+    max_groups: int = 1000
     """Maximum number of groups of each kind that a shard stores, keeping the largest. 0 stores all."""
     sample_share: float = added(1.0)
     """Share of the documents whose character classes, words, lines and tokens are measured.

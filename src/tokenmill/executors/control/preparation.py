@@ -44,8 +44,8 @@ def prepare_run(
         if node.job.kind.role == "sampler" and not is_job(node.folder.url)
     ]
 
-    # 2. Record the run. Its choices, such as its edition, come first: without them, an interrupted new run
-    # would look like a run of an earlier release.
+    # 2. Record the run. Its choices come first: without them, an interrupted new run would not know which
+    # defaults it started with.
     record_choices(run_url, recipe.choices)
     write_run(recipe, run_url, nodes, kept)
 

@@ -163,8 +163,7 @@ class MergedMembers:
         # The config field `partner_at` names the job that runs together with this one, so it is renamed too.
         if field := job.kind.partner_at:
             partner_option = {field: self.name_of(job.config[field], member)}
-            former = {**job.former_config, **partner_option} if job.former_config else job.former_config
-            job = replace(job, config={**job.config, **partner_option}, former_config=former)
+            job = replace(job, config={**job.config, **partner_option})
         return job
 
     def _with_copies(self, budget: BudgetSplit) -> BudgetSplit:

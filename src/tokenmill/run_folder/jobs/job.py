@@ -315,11 +315,6 @@ class Job:
     It has the form ``FOLDER@STEP``, where FOLDER names another folder of this job. It is part of the job's
     identity.
     """
-    former_config: Mapping[str, Any] | None = None
-    """The job's config with the defaults of earlier releases. Set when a recipe is loaded.
-
-    It is empty if the defaults are the same, and None in jobs that those releases recorded.
-    """
     workload: Workload | None = None
     """Typical cost per byte of input. Default: the workload that the entry declares."""
     sized: tuple[str, ...] = ()

@@ -6,5 +6,5 @@ The command and the ``RunChoices`` together determine the run's jobs. The driver
                                                        └──▶ <run>/sources/sources-DIGEST.zip
 
 ``fields`` defines the record, and ``stored`` reads and writes it. ``executors.frozen.software`` adds package
-versions and the user's modules. ``compat.unrecorded`` guesses the record of a run that has none.
+versions and the user's modules.
 """

@@ -6,11 +6,8 @@ writes it.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal
 
-RECORD_FORMAT = 1
-EDITION = 10
-"""The edition of recipes and defaults that a new run gets; see ``run_folder.compatibility``."""
+RECORD_FORMAT = 2
 STORED_PREFIX = "stored:"
 """The prefix of ``stored:job:port``, an input by which a repeated run reads the original's result."""
 
@@ -19,23 +16,19 @@ STORED_PREFIX = "stored:"
 class RunChoices:
     """Everything besides the command that determines a run's jobs. Jobs are given by folder name."""
 
-    edition: int = EDITION
+    defaults_digest: str = ""
+    """Identifies the recipes and defaults with which the run's last command gives the recorded jobs.
+
+    It is empty if those are unknown. With any others, ``recipes.kept_jobs`` keeps the recorded jobs.
+    """
+    evaluation_digest: str = ""
+    """Identifies the models and options of the last ``tokenmill evaluate``, which saves no command."""
     shipped_inputs: Mapping[str, str] = field(default_factory=dict)
     """The path of each built-in input in the installation that started the run, unless ``--set`` gave it."""
     without_robots: tuple[str, ...] = ()
     """The extraction jobs of a run that has never used the robots.txt records of its crawl."""
     trainings: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each pretraining job, the defaults that were written into its options when it started."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class EarlierJob:
-    """The values that a job got from a release without ``run_record.json``, rather than from the user."""
-
-    former_defaults: Literal["all", "of_new_options", "none"]
-    """The set of options that keep their former default, as declared with ``values.changed``."""
-    shard_sizes: Mapping[str, int] = field(default_factory=dict)
-    """The job's ``target_bytes`` and ``count``, if that release did not choose them from the input."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,24 +55,19 @@ class RunSoftware:
 
 @dataclass(frozen=True, kw_only=True)
 class RunRecord:
-    """Content of ``run_record.json``.
-
-    It is not a part of ``run.json``, which frozen drivers of earlier releases rewrite with their own keys.
-    """
+    """Content of ``run_record.json``."""
 
     format: int = RECORD_FORMAT
     choices: RunChoices | None = RunChoices()
     """The choices that determine the run's jobs.
 
-    If the run was started by ``run_recipe`` or by a release without records, this is None until a command
-    infers them.
+    If the run was started by ``run_recipe`` or has no record, this is None until a command derives them from
+    the recorded jobs.
     """
     software: tuple[RunSoftware, ...] = ()
     """The software of the run's drivers, starting with the first.
 
     A driver adds an entry if it has work to do and its software differs.
     """
-    earlier_jobs: Mapping[str, EarlierJob] = field(default_factory=dict)
-    """The jobs that the run had before it got a record, by folder name."""
     repeats: str = ""
     """The folder of the run that this run repeats, or an empty string."""

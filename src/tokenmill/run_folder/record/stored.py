@@ -1,6 +1,6 @@
 """Read and write a run's ``run_record.json``, whose fields are defined in ``fields``.
 
-Commands that only read a run never write the record. For an older run without one, they use a guess.
+Commands that only read a run never write the record. If it is missing, they use what ``run.json`` says.
 """
 
 import json
@@ -10,15 +10,18 @@ from tokenmill import storage
 from tokenmill.base.installer import upgrade_hint
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, StorageError, VersionError
+from tokenmill.migrations.editions import upgrade_run_record
 from tokenmill.run_folder.files.paths import is_run
-from tokenmill.run_folder.record.fields import EDITION, RECORD_FORMAT, RunChoices, RunRecord
+from tokenmill.run_folder.files.run_file import read_run_file
+from tokenmill.run_folder.record.fields import RECORD_FORMAT, RunChoices, RunRecord, RunSoftware
 from tokenmill.storage.names import RECORD_JSON
 
 
 def read_record(run_url: str) -> RunRecord:
     """Return a run's record.
 
-    The record is guessed for a run that has none, and is empty if the run has not started.
+    If the file is missing, only the run's start and release are known. The record is empty if the run has
+    not started.
 
     Raises:
         StorageError: the record is damaged.
@@ -29,16 +32,16 @@ def read_record(run_url: str) -> RunRecord:
         return _parse(storage.read_bytes(url), url)
     if not is_run(run_url):
         return RunRecord()
-    from tokenmill.compat.unrecorded.jobs import guess_record
-
-    return guess_record(run_url)
+    run = read_run_file(run_url)
+    software = RunSoftware(since=run.get("created", 0.0), release=run.get("tokenmill", ""))
+    return RunRecord(choices=None, software=(software,))
 
 
 def _parse(content: bytes, url: str) -> RunRecord:
     try:
         values = json.loads(content)
-        _refuse_later("format", values["format"], RECORD_FORMAT, url)
-        record = build(RunRecord, values, url)
+        _refuse_later_format(values["format"], url)
+        return build(RunRecord, upgrade_run_record(values), url)
     except (ValueError, KeyError, TypeError, ConfigError) as error:
         raise StorageError(
             "the record of the run is damaged",
@@ -46,19 +49,16 @@ def _parse(content: bytes, url: str) -> RunRecord:
             got=str(error),
             fix="restore the file, or remove it: the run then continues, without its recorded versions",
         ) from error
-    if record.choices:
-        _refuse_later("edition", record.choices.edition, EDITION, url)
-    return record
 
 
-def _refuse_later(what: str, number: int, latest: int, url: str) -> None:
-    """Raise ``VersionError`` if the record's format or edition number is above the latest known one."""
-    if number > latest:
+def _refuse_later_format(number: int, url: str) -> None:
+    """Raise ``VersionError`` if the record's format is above the latest known one."""
+    if number > RECORD_FORMAT:
         raise VersionError(
             "the record of this run was written by a newer version of tokenmill",
             where=url,
-            expected=f"{what} {latest} or earlier",
-            got=f"{what} {number}",
+            expected=f"format {RECORD_FORMAT} or earlier",
+            got=f"format {number}",
             fix=upgrade_hint(),
         )
 
@@ -68,8 +68,9 @@ def write_record(run_url: str, record: RunRecord, *, is_first: bool = False) -> 
 
     With ``is_first``, the record is written only if none exists, which needs no lock.
     """
+    values = plain(replace(record, format=RECORD_FORMAT))
     write = storage.publish_once if is_first else storage.write_atomic
-    write(storage.join(run_url, RECORD_JSON), storage.dump_json(plain(record), indent=1))
+    write(storage.join(run_url, RECORD_JSON), storage.dump_json(values, indent=1))
 
 
 def record_choices(run_url: str, choices: RunChoices | None) -> None:

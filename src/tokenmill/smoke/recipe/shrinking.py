@@ -186,7 +186,6 @@ def _place_here(job: Job, num_tasks: int) -> Job:
         resources=Resources(tasks=num_tasks, threads=1, max_attempts=1, max_lost=2),
         sized=(),
         release=(),
-        former_config={},
         stop_at_step=0,
         branched_from="",
     )

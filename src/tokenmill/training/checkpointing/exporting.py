@@ -250,7 +250,7 @@ def _choose_prompt(
 
 def _prompt_for_card(config: ModelExportConfig, opened: Checkpoint) -> str:
     """Return the model card's paragraph on the prompt that the model was fine-tuned with."""
-    if config.prompt_defaults == "modelfile":  # runs before edition 6 must keep producing the same card
+    if config.prompt_defaults == "modelfile":  # the card describes only the defaults of a chat template
         return ""
     tuning = Tuning.from_extra(opened.state.extra)
     return describe_prompt(tuning, has_defaults=config.prompt_defaults == "template")

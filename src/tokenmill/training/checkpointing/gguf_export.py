@@ -77,8 +77,7 @@ class GgufExport:
         Args:
             read: returns a weight by its name.
             dtype: the dtype or quantization of the weights.
-            defaults: the prompt defaults to write into the chat templates. None leaves the templates as
-                runs before edition 6 wrote them.
+            defaults: the prompt defaults to write into the chat templates. None writes none.
         """
         sizes = TransformerConfig(**self._state.model)
         metadata = vocabulary(self._tokenizer, sizes.vocab_size, where="inputs.tokenizer")

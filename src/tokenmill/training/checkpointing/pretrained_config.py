@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.tokens.special import TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -65,7 +65,7 @@ class ModelExportConfig:
         "q3_k_m",
         "nf4",
         "gptq",
-    ] = changed("auto", was="bfloat16")
+    ] = "auto"
     """Dtype or quantization of the exported weights.
 
     ``auto`` is bfloat16 if that rounds no weight, and otherwise float32. ``q8_0`` to ``q3_k_m`` (8 to 3 bits)

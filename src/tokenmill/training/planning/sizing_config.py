@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Literal, Self
 
-from tokenmill.config.values import added, changed, check_range
+from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import EstimateRequest
 
@@ -24,9 +24,9 @@ class SizingConfig:
     """The hardware that ``gpu_hours`` refers to: a file, or a name in configs/hardware."""
     num_threads: int = added(0)
     """Maximum CPU threads per rank. 0 gives each rank an equal share of the cores."""
-    tokens_per_parameter: float = changed(0.0, was=20.0)
+    tokens_per_parameter: float = 0.0
     """Minimum training tokens per parameter. 0 uses the ratio that is best for the budget."""
-    max_epochs: float = changed(30.0, was=10.0)
+    max_epochs: float = 30.0
     """Maximum passes over the data."""
     min_tokens: int = 5000
     """Minimum size of the data, in tokens."""
