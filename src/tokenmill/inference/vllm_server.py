@@ -21,7 +21,6 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -289,7 +288,7 @@ class VllmServer:
         try:
             with self._connect(route, self._config.timeout_seconds) as connections:
                 status, _, data = connections.post(json.dumps(body).encode())
-        except (OSError, HTTPException) as error:
+        except OSError as error:
             raise _server_lost_error(route, f"{type(error).__name__}: {error}") from error
         if status == 200:
             return data
@@ -302,7 +301,7 @@ class VllmServer:
         try:
             with self._connect(route, _HEALTH_SECONDS) as connections:
                 return connections.get()[0] == 200
-        except (OSError, HTTPException):
+        except OSError:
             return False
 
     def _connect(self, route: str, seconds: float) -> contextlib.closing[ConnectionPool]:

@@ -26,7 +26,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from email.message import EmailMessage
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -199,7 +198,7 @@ class Channel:
         return hashlib.sha256((self.secrets or (self.name,))[0].encode()).hexdigest()[:16]
 
 
-_TRANSIENT_ERRORS = (OSError, HTTPException, smtplib.SMTPException, subprocess.SubprocessError)
+_TRANSIENT_ERRORS = (OSError, smtplib.SMTPException, subprocess.SubprocessError)
 """Errors after which sending is retried."""
 
 

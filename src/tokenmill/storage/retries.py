@@ -11,11 +11,6 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from email.message import Message
-
 
 _MAX_EXPONENT = 64
 """The cap on the backoff's exponent, which would otherwise overflow after some hundred failures."""
@@ -66,7 +61,7 @@ class Backoff:
         return float(shortest + position * (high - low) * seconds)
 
 
-def read_retry_after(headers: "Message | Mapping[str, str]") -> float:
+def read_retry_after(headers: Mapping[str, str]) -> float:
     """Return the seconds that a response asks to wait, in Retry-After or in RateLimit.
 
     The result is 0 if the headers are missing or malformed, or name a time in the past. A date is compared

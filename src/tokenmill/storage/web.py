@@ -7,14 +7,17 @@ Hugging Face Hub. If a connection breaks, the download resumes at the first miss
 import re
 from collections.abc import Generator, Iterator
 from dataclasses import replace
-from http.client import HTTPResponse
+from typing import TYPE_CHECKING
 
 from tokenmill.errors import InputError
 from tokenmill.storage.names import FileInfo
 from tokenmill.storage.ranges import BLOCK_BYTES, Blocks, Check
 from tokenmill.storage.retries import parse_http_date
 from tokenmill.storage.versions import FileState, tag_of
-from tokenmill.storage.web_client import BROKEN, Access, Retries, WebClient
+from tokenmill.storage.web_client import Access, Retries, WebClient
+
+if TYPE_CHECKING:
+    from tokenmill.storage.network.pools import Response
 
 # Captures the first byte, the last byte and the file's size from a header such as "bytes 0-99/1000".
 _CONTENT_RANGE = re.compile(r"bytes\s+(?:(\d+)-(\d+)|\*)/(\d+|\*)")
@@ -61,7 +64,7 @@ class WebFile:
             yield pending
 
     def close(self) -> None:
-        """Do nothing, because no connection is held between requests."""
+        """Do nothing, because connections belong to the process and not to a file."""
 
     def _retries(self) -> Retries:
         return Retries(self._client, self._address, self._url)
@@ -82,7 +85,7 @@ class WebFile:
                 retries.wait(problem)
 
     def _receive(
-        self, response: HTTPResponse, position: int, end: int
+        self, response: "Response", position: int, end: int
     ) -> Generator[bytes, None, tuple[int, str]]:
         """Yield the bytes of [position, end) that one response delivers.
 
@@ -93,11 +96,11 @@ class WebFile:
                 position += len(data)
                 self._max_received_offset = max(self._max_received_offset, position)
                 yield data
-        except BROKEN as error:
+        except OSError as error:
             return position, f"{type(error).__name__}: {error}"
         return position, "the response ended too early"
 
-    def _read_body(self, response: HTTPResponse, start: int, end: int) -> Iterator[bytes]:
+    def _read_body(self, response: "Response", start: int, end: int) -> Iterator[bytes]:
         """Yield the file's bytes [start, end) from a response, skipping any bytes before ``start``."""
         if start >= end or response.status == 416:
             return
@@ -122,7 +125,7 @@ class WebFile:
             if position > start:
                 yield data[-(position - start) :]  # drops the bytes before ``start``, if the data has any
 
-    def _open(self, start: int, end: int, retries: Retries) -> HTTPResponse:
+    def _open(self, start: int, end: int, retries: Retries) -> "Response":
         """Request the bytes [start, end), and return the response with its body unread.
 
         The target of a redirect is reused until it is refused, as happens when a signed URL expires.
@@ -137,7 +140,7 @@ class WebFile:
         self._location = response.url
         return response
 
-    def _state_of(self, response: HTTPResponse) -> FileState:
+    def _state_of(self, response: "Response") -> FileState:
         """Read the file's size, tag and modification time from the headers of a response."""
         headers = response.headers
         match = _CONTENT_RANGE.match(headers.get("Content-Range", ""))
@@ -157,14 +160,9 @@ class WebFile:
         while self._measured_size is None:
             with self._client.open(self._address, self._access, retries, {}) as response:
                 try:
-                    size = sum(map(len, iter(lambda: response.read(BLOCK_BYTES), b"")))
-                except BROKEN as error:
+                    self._measured_size = sum(map(len, iter(lambda: response.read(BLOCK_BYTES), b"")))
+                except OSError as error:
                     retries.wait(f"{type(error).__name__}: {error}")
-                    continue
-            if response.length:  # bytes of the announced Content-Length are still missing
-                retries.wait("the response ended too early")
-            else:
-                self._measured_size = size
         return self._measured_size
 
 

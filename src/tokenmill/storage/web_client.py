@@ -8,7 +8,6 @@ Sources: RFC 9110, 15.4 (redirects), and status.commoncrawl.org. Common Crawl al
 second. Its own rate limits respond with 4xx, and those of S3 with 503.
 """
 
-import http.client
 import logging
 import ssl
 import threading
@@ -16,18 +15,19 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from email.message import Message
+from typing import TYPE_CHECKING
 from urllib.parse import quote, urldefrag, urljoin, urlsplit
 
 import fsspec
 
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.storage.network.transport import HttpRoute
+from tokenmill.storage.network.transport import HttpRoute, InvalidUrlError
 from tokenmill.storage.pause import ACTIVE_PAUSES
-from tokenmill.storage.retries import Backoff, parse_http_date, read_retry_after
+from tokenmill.storage.retries import Backoff, read_retry_after
 
-BROKEN = (OSError, http.client.HTTPException)
-"""The exception types that a failed or broken connection raises."""
+if TYPE_CHECKING:
+    from tokenmill.storage.network.pools import Response
+
 _DEADLINE_SECONDS = 360.0
 """Time without progress after which a request fails. It outlasts a rate-limit window of the Hub."""
 _FIRST_DEADLINE_SECONDS = 30.0
@@ -60,7 +60,7 @@ class Refusal:
     url: str
     status: int
     reason: str
-    headers: Message
+    headers: Mapping[str, str]
 
 
 def _default_error(refusal: Refusal) -> Exception:
@@ -128,7 +128,7 @@ class WebClient:
         """Return whether the host of an address has sent this process any response."""
         return urlsplit(address).netloc in self._responding_hosts
 
-    def read(self, address: str, access: Access, url: str) -> tuple[bytes, Message]:
+    def read(self, address: str, access: Access, url: str) -> tuple[bytes, Mapping[str, str]]:
         """Download an address, and return the body and the headers.
 
         Raises the same errors as ``open``.
@@ -138,13 +138,13 @@ class WebClient:
             with self.open(address, access, retries, {}) as response:
                 try:
                     return response.read(), response.headers
-                except BROKEN as error:
+                except OSError as error:
                     problem = f"{type(error).__name__}: {error}"
             retries.wait(problem)
 
     def open(
         self, address: str, access: Access, retries: "Retries", headers: Mapping[str, str]
-    ) -> http.client.HTTPResponse:
+    ) -> "Response":
         """Send a GET with retries, and return the response with its body unread.
 
         The status is 2xx, or 416 for a range beyond the end of the file.
@@ -157,7 +157,7 @@ class WebClient:
         while True:
             try:
                 response = self._follow(address, access, headers, retries)
-            except BROKEN as error:
+            except OSError as error:
                 _raise_if_permanent(error, retries.url)
                 retries.wait(f"{type(error).__name__}: {error}")
                 continue
@@ -180,7 +180,7 @@ class WebClient:
 
     def _follow(
         self, address: str, access: Access, headers: Mapping[str, str], retries: "Retries"
-    ) -> http.client.HTTPResponse:
+    ) -> "Response":
         """Follow redirects and return the final response.
 
         Each address is sent only its own credentials.
@@ -194,7 +194,7 @@ class WebClient:
             address = urljoin(address, response.headers["Location"])
         raise InputError("the server redirects too many times", where=retries.url, fix="check the address")
 
-    def _ask(self, address: str, access: Access, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+    def _ask(self, address: str, access: Access, headers: Mapping[str, str]) -> "Response":
         """Send a request to one address, without following redirects.
 
         An address that signs its redirects is first requested without ``Range``, so that the signed URL is
@@ -213,7 +213,7 @@ class WebClient:
             self._addresses_without_redirect.add(address)
         return self._send(address, headers)
 
-    def _send(self, address: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+    def _send(self, address: str, headers: Mapping[str, str]) -> "Response":
         url = quote(urldefrag(address).url, safe=_SAFE_URL_CHARACTERS)
         route = HttpRoute(url)
         host = urlsplit(address).netloc
@@ -222,7 +222,6 @@ class WebClient:
             shared_pause.keep(host, self.sleep)
         self.count("get")
         response = route.send(headers, _TIMEOUT_SECONDS)
-        response.url = url
         self._responding_hosts.add(host)
         return response
 
@@ -306,14 +305,6 @@ class Retries:
         )
 
 
-def seconds_of(date: str) -> float:
-    """Parse an HTTP date into Unix time.
-
-    This is an alias of ``retries.parse_http_date``, under the name that earlier releases had.
-    """
-    return parse_http_date(date)
-
-
 def _is_transient(status: int, address: str) -> bool:
     """Return whether a status means a temporary failure, so that the request should be retried."""
     if status == 403:
@@ -323,7 +314,7 @@ def _is_transient(status: int, address: str) -> bool:
 
 def _raise_if_permanent(error: Exception, url: str) -> None:
     """Raise ``InputError`` if a connection error is permanent: a bad URL or an untrusted certificate."""
-    if isinstance(error, http.client.InvalidURL):
+    if isinstance(error, InvalidUrlError):
         raise InputError("the URL is not valid", where=url, got=str(error), fix="check the URL") from error
     if isinstance(error, ssl.SSLCertVerificationError):
         raise InputError(

@@ -13,7 +13,6 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from email.message import Message
 from typing import Any, Literal
 
 from tokenmill.errors import InputError
@@ -59,7 +58,7 @@ _FAILED_FINISHES = ("error", "abort", "insufficient_system_resource")  # OpenRou
 _FILTERED = "content_filter"
 _PROMPT_CODES = (_FILTERED, "context_length_exceeded")
 _TUNNEL_NEEDS_LOGIN = "Tunnel connection failed: 407"
-"""``http.client`` gives the status of a refused CONNECT only in the text of an OSError."""
+"""urllib3 gives the status of a refused CONNECT only in the text of an OSError."""
 _FIELD_REJECTIONS = (
     r"\b(unsupported|unknown|unrecognized) (parameter|value|name|field)s?\W+FIELD",  # OpenAI, Google
     r"\bunrecognized request arguments? supplied: (\w+, )*FIELD",  # OpenAI, Azure
@@ -117,10 +116,10 @@ class EndpointFault:
         return "Could not finish the message because max_tokens" in self.message
 
 
-def read_response(status: int, headers: Message, data: bytes) -> Any:
+def read_response(status: int, headers: Mapping[str, str], data: bytes) -> Any:
     """Return the parsed JSON of a successful response, or else an ``EndpointFault``.
 
-    >>> read_response(200, Message(), b'{"error": {"code": 502, "message": "Bad gateway"}}').kind
+    >>> read_response(200, {}, b'{"error": {"code": 502, "message": "Bad gateway"}}').kind
     'transient'
     """
     try:

@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from http.client import HTTPException
 from typing import Any
 
 from tokenmill.base.environment import variable
@@ -128,7 +127,7 @@ class RequestSender:
                 got=error.verify_message,
                 fix="set the variable SSL_CERT_FILE to the file with the CA certificate",
             ) from error
-        except (OSError, HTTPException) as error:
+        except OSError as error:
             return classify_connection_error(error)
         billed = result.response if isinstance(result, EndpointFault) else result
         if isinstance(billed, dict):
@@ -145,7 +144,7 @@ class RequestSender:
         connections = ConnectionPool(url, self._key, _MODELS_TIMEOUT_SECONDS)
         try:
             cards = [dict(card) for card in json.loads(connections.get()[2])["data"]]
-        except (OSError, HTTPException):
+        except OSError:
             return None
         except (ValueError, LookupError, TypeError):
             return {}

@@ -7,11 +7,14 @@ followed.
 
 import base64
 import string
-from http.client import HTTPResponse
+from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urljoin, urlsplit
 
 from tokenmill.errors import ConfigError
 from tokenmill.storage.network.transport import HttpRoute
+
+if TYPE_CHECKING:
+    from tokenmill.storage.network.pools import Response
 
 _MAX_REDIRECTS = 5
 _RETRY_STATUS = (408, 425, 429)
@@ -28,7 +31,7 @@ class RejectionError(Exception):
 class BusyError(OSError):
     """The server's answer suggests that a retry may succeed. Its ``headers`` may say when to retry."""
 
-    def __init__(self, answer: HTTPResponse) -> None:
+    def __init__(self, answer: "Response") -> None:
         super().__init__(f"HTTP Error {answer.status}: {answer.reason}")
         self.headers = answer.headers
 
@@ -74,7 +77,7 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
 
     Raises:
         RejectionError: the server rejects the message, or redirects to an address that is not trusted.
-        OSError, HTTPException: a retry may succeed.
+        OSError: a retry may succeed.
     """
     headers = {"Content-Type": "application/json; charset=utf-8"}
     if url.username is not None:
@@ -95,7 +98,7 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
     raise RejectionError(f"it redirects more than {_MAX_REDIRECTS} times")
 
 
-def _follow(url: SplitResult, answer: HTTPResponse) -> SplitResult:
+def _follow(url: SplitResult, answer: "Response") -> SplitResult:
     """Return the URL to which a redirect points, if it is safe to post the message there.
 
     Raises:
@@ -105,7 +108,7 @@ def _follow(url: SplitResult, answer: HTTPResponse) -> SplitResult:
     if answer.status not in (*_MOVED_STATUS, *_AMBIGUOUS_STATUS) or not location:
         raise RejectionError(f"it responded with {answer.status} {answer.reason}")
     try:
-        # http.client has decoded the header's bytes as Latin-1.
+        # The header's bytes were decoded as Latin-1.
         new_url = parse_url(
             urljoin(url.geturl(), quote(location, safe=string.punctuation, encoding="latin-1"))
         )

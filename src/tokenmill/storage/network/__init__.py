@@ -1,5 +1,4 @@
-"""Low-level HTTP: ``transport`` opens connections, and ``proxies`` finds the proxy to use.
+"""Low-level HTTP: ``transport`` sends requests, over the connections of urllib3 in ``pools``.
 
-``data.classifiers.index_client`` does not use this package. It takes its login, certificates and proxy from
-the settings of pip and uv.
+``proxies`` finds the proxy to use.
 """

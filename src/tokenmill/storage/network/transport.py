@@ -1,87 +1,90 @@
-"""HTTP connections for downloads, endpoints, webhooks and health checks, with proxies and certificates.
+"""HTTP requests for downloads, endpoints, webhooks and health checks, with proxies and certificates.
 
 ``HttpRoute`` neither follows redirects nor retries. Each caller has its own rules for where its credentials
 and its request body may be sent, and how often.
 """
 
-import functools
-import ssl
 from collections.abc import Mapping
-from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, InvalidURL
+from typing import TYPE_CHECKING
 from urllib.parse import unquote, urljoin, urlsplit
 
 import tokenmill
 from tokenmill.storage.network.proxies import find_proxy
 
+if TYPE_CHECKING:
+    from tokenmill.storage.network.pools import Pools, Response
+
 _PORTS = {"http": 80, "https": 443}
 _MAX_PROBE_REQUESTS = 10
 
 
+class InvalidUrlError(OSError):
+    """A URL is not a valid HTTP URL. The message does not quote it, since it may be a secret."""
+
+
 class HttpRoute:
-    """Opens connections to one URL, through the environment's proxy unless ``is_direct`` is set.
+    """Sends requests to one URL, through the environment's proxy unless ``is_direct`` is set.
+
+    The connections stay open in ``pools``, which by default are those that the whole process shares.
 
     Attributes:
         proxy: the proxy, or None if connections go directly to the server.
-        target: the request target, as it appears in the first line of a request.
-        headers: the headers that every request must carry.
 
     Raises:
-        InvalidURL: the URL is not a valid HTTP URL. The message does not quote it, since it may be a secret.
+        InvalidUrlError: the URL is not a valid HTTP URL.
         ConfigError: the proxy's address is invalid.
     """
 
-    def __init__(self, url: str, *, is_direct: bool = False) -> None:
+    def __init__(self, url: str, *, is_direct: bool = False, pools: "Pools | None" = None) -> None:
         try:
             parts = urlsplit(url)
             port = parts.port
         except ValueError:
-            raise InvalidURL("the host or the port is not valid") from None
+            raise InvalidUrlError("the host or the port is not valid") from None
         if parts.scheme not in _PORTS or not parts.hostname or parts.username is not None:
-            raise InvalidURL("expected https://HOST/PATH, without a user or password")
+            raise InvalidUrlError("expected https://HOST/PATH, without a user or password")
         self._host = unquote(parts.hostname)
+        if " " in self._host or not self._host.isprintable():
+            raise InvalidUrlError("the host or the port is not valid")
         self._port = _PORTS[parts.scheme] if port is None else port
-        self._is_https = parts.scheme == "https"
+        self._scheme = parts.scheme
+        self._url = url
+        self._pools = pools
         self.proxy = None if is_direct else find_proxy(parts)
-        self.headers = {"User-Agent": f"tokenmill/{tokenmill.__version__}"}
-        self.target = parts.path or "/"
+        self._target = parts.path or "/"
         if parts.query:
-            self.target += f"?{parts.query}"
-        # For http the proxy reads each request. For https it only opens a tunnel, and the requests within
-        # go to the server, which must not get the proxy's credentials.
-        if self.proxy and not self._is_https:
-            self.target = f"http://{parts.netloc}{self.target}"
-            self.headers |= self.proxy.headers
-
-    def make_connection(self, timeout_seconds: float) -> HTTPConnection:
-        """Return a connection that is not open yet."""
-        proxy = self.proxy
-        if proxy is None:
-            return _make_connection(self._host, self._port, timeout_seconds, uses_tls=self._is_https)
-        uses_tls = self._is_https or proxy.uses_tls
-        connection = _make_connection(proxy.host, proxy.port, timeout_seconds, uses_tls=uses_tls)
-        if self._is_https:
-            connection.set_tunnel(self._host, self._port, dict(proxy.headers))
-        return connection
+            self._target += f"?{parts.query}"
+        # For http the proxy reads each request. For https it only opens a tunnel to the server.
+        if self.proxy and parts.scheme == "http":
+            self._target = f"http://{parts.netloc}{self._target}"
 
     def send(
-        self, headers: Mapping[str, str], timeout_seconds: float, body: bytes | None = None
-    ) -> HTTPResponse:
+        self,
+        headers: Mapping[str, str],
+        timeout_seconds: float,
+        body: bytes | None = None,
+        *,
+        connect_seconds: float | None = None,
+    ) -> "Response":
         """Send a GET, or a POST if there is a ``body``, and return the unread response of any status.
 
-        The request has a connection of its own, which ends when the response is closed.
+        ``timeout_seconds`` limits each wait for the server. ``connect_seconds`` replaces it for connecting.
 
         Raises:
-            OSError, HTTPException: no response has arrived.
+            OSError: no response has arrived.
         """
-        connection = self.make_connection(timeout_seconds)
-        method = "GET" if body is None else "POST"
-        try:
-            connection.request(method, self.target, body, {**self.headers, **headers, "Connection": "close"})
-            return connection.getresponse()
-        finally:
-            # The response's file keeps the socket open. Closing the connection would close the response too.
-            if connection.sock is not None:
-                connection.sock.close()
+        from tokenmill.storage.network import pools  # deferred: most commands send no request
+
+        pool = (self._pools or pools.SHARED_POOLS).find(self._scheme, self._host, self._port, self.proxy)
+        raw = pools.send(
+            pool,
+            self._target,
+            {"User-Agent": f"tokenmill/{tokenmill.__version__}", **headers},
+            body,
+            connect_seconds=connect_seconds or timeout_seconds,
+            read_seconds=timeout_seconds,
+        )
+        return pools.Response(self._url, raw)
 
 
 def probe_status(url: str, timeout_seconds: float) -> int | None:
@@ -89,32 +92,14 @@ def probe_status(url: str, timeout_seconds: float) -> int | None:
 
     Returns None if the server does not respond.
     """
+    headers = {"Connection": "close"}  # an idle connection would occupy a server that has a single thread
     try:
         for _ in range(_MAX_PROBE_REQUESTS):  # a probe carries no secret, so it may follow any redirect
-            response = HttpRoute(url, is_direct=True).send({}, timeout_seconds)
+            response = HttpRoute(url, is_direct=True).send(headers, timeout_seconds)
             response.close()
             if response.status // 100 != 3 or "Location" not in response.headers:
                 break
             url = urljoin(url, response.headers["Location"])
-    except (OSError, HTTPException):
+    except OSError:
         return None
     return response.status
-
-
-def _make_connection(host: str, port: int, timeout_seconds: float, *, uses_tls: bool) -> HTTPConnection:
-    if not uses_tls:
-        return HTTPConnection(host, port, timeout=timeout_seconds)
-    return HTTPSConnection(
-        host, port, timeout=timeout_seconds, context=_load_tls(ssl.get_default_verify_paths())
-    )
-
-
-@functools.cache
-def _load_tls(_paths: ssl.DefaultVerifyPaths) -> ssl.SSLContext:
-    """Return a TLS context with the trusted certificates.
-
-    Loading them is slow, so the context is cached for each value of SSL_CERT_FILE and SSL_CERT_DIR.
-    """
-    context = ssl.create_default_context()
-    context.set_alpn_protocols(["http/1.1"])
-    return context
