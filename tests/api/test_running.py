@@ -193,7 +193,8 @@ def test_entry_defined_in_main_script_requires_the_local_executor(monkeypatch):
 def test_override_values_survive_conversion_to_text_and_back(value):
     [override] = build_overrides({"jobs.a.config.b": value})
     assert override.value == value
-    assert yaml_values.parse_override(str(override)) == (("jobs", "a", "config", "b"), value)
+    parsed = yaml_values.Override.parse(str(override))
+    assert (parsed.path, parsed.value) == (("jobs", "a", "config", "b"), value)
 
 
 def test_overrides_sort_sets_and_accept_numpy_booleans():

@@ -268,16 +268,9 @@ def importing(path):
     return lambda: runpy.run_path(str(PACKAGE / path))
 
 
-def emit_matrix():
-    matrix_at = pkgutil.resolve_name("tokenmill.kernels.cpu.atomics:matrix_at")
-    _, generate = matrix_at.__wrapped__(*[mock.MagicMock()] * 5)
-    generate(mock.MagicMock(), mock.MagicMock(), mock.MagicMock(), [0, 1, 1])
-
-
 REQUIRED = {
     "oxmsg.storage.Storage.from_ole": lambda: office_extractor(frozenset()),
     "torch.autograd.Variable._execution_engine": start_backward,
-    "numba.np.arrayobj.populate_array": emit_matrix,
     "torch.utils._pytree.tree_unflatten": lambda: parameter_update._pytree.__wrapped__("tree_unflatten"),
     "torch.utils._python_dispatch.TorchDispatchMode": importing("models/layers/measure.py"),
     "numba.core.codegen.get_host_cpu_features": importing("kernels/cpu/machine_code.py"),

@@ -8,7 +8,7 @@ import pytest
 from chat_models import TEMPLATES
 from typer.testing import CliRunner
 
-from tokenmill.api.evaluation_results import ranked_models, read_models_records
+from tokenmill.api.evaluation_results import list_details, ranked_models, read_records
 from tokenmill.cli import app
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.recipes.loading import find_recipe, load_edition
@@ -115,7 +115,7 @@ def test_sixteen_slurm_tasks_give_the_scores_of_one_process(fake_slurm):
     for name in one:
         assert one[name]["tasks"] == many[name]["tasks"]
         answers = [
-            {row["id"]: row["written"] for row in dict(read_models_records(f"{run}/{name}"))[name]}
+            {row["id"]: row["written"] for row in read_records(list_details(f"{run}/{name}")[name])}
             for run in ("one", "many")
         ]
         assert answers[0] == answers[1]

@@ -348,7 +348,7 @@ def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
     ],
 )
 def test_override_value_is_parsed_without_losing_characters(text, value):
-    assert yaml_values.parse_override(text)[1] == value
+    assert yaml_values.Override.parse(text).value == value
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

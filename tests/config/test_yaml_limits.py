@@ -38,9 +38,9 @@ def test_yaml_alias_limit_allows_many_jobs_to_share_a_config():
 
 @pytest.mark.parametrize("value", ["!!int x", "&a [*a]"])
 def test_override_treats_pathological_yaml_like_any_invalid_yaml(value):
-    assert yaml_values.parse_override(f"a={value}") == (("a",), value)
+    assert yaml_values.Override.parse(f"a={value}").value == value
     with pytest.raises(ConfigError, match="not valid YAML"):
-        yaml_values.parse_override(f"a=[{value}]")
+        yaml_values.Override.parse(f"a=[{value}]")
 
 
 def test_model_card_yaml_with_exponential_aliases_is_ignored():

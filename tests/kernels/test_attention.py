@@ -14,7 +14,7 @@ from tokenmill.kernels.attention import (
     attention_with_lse,
     document_spans,
 )
-from tokenmill.kernels.attention_masks import causal_mask, length_spans
+from tokenmill.kernels.attention_masks import causal_mask
 
 KERNELS = {"reference": attention_reference, "fused": attention_fused, "choice": attention}
 
@@ -159,11 +159,9 @@ def test_document_mask_prevents_attention_across_documents(causal: bool) -> None
     assert all(torch.equal(one, other) for one, other in zip(got, same, strict=True))
 
 
-def test_spans_from_cumulative_lengths_equal_spans_from_document_ids() -> None:
-    by_length = length_spans(torch.tensor([0, 2, 5, 6]), causal=False)
-    by_document = document_spans(torch.tensor([[0, 0, 1, 1, 1, 2]]), causal=False)
-    assert [bound.tolist() for bound in by_length] == [bound.tolist() for bound in by_document]
-    assert by_length.end.tolist() == [[2, 2, 5, 5, 5, 6]]
+def test_spans_without_causality_end_with_their_document() -> None:
+    spans = document_spans(torch.tensor([[0, 0, 1, 1, 1, 2]]), causal=False)
+    assert spans.end.tolist() == [[2, 2, 5, 5, 5, 6]]
 
 
 @pytest.mark.parametrize("heads", [(4, 4), (4, 2)])

@@ -8,7 +8,7 @@ from ledgers import attempt, launch, make_run
 
 from tokenmill import storage
 from tokenmill.operations import cost
-from tokenmill.operations.cost import Prices, UsageTracker, usage_of
+from tokenmill.operations.cost import Prices, UsageTracker
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_task_usage_includes_idle_time_reported_by_heartbeats(folder):
     beat = {"task": 0, "state": "ended", "uptime_seconds": 55.0, "rss_bytes": 9_000, "number": 3}
     storage.write_atomic(folder.at("heartbeats", "aaaaaaaa", "0.json"), storage.dump_json(beat))
     account = UsageTracker(folder)
-    for usage in (account.poll(), account.poll(), usage_of(folder, folder.attempts(), Prices())):
+    for usage in (account.poll(), account.poll(), UsageTracker(folder, Prices()).update(folder.attempts())):
         assert (usage.task_seconds, usage.max_rss_bytes, usage.tasks) == (55.0, 9_000, 1)
 
 
@@ -90,7 +90,7 @@ def test_attempt_that_died_after_committing_counts_as_done_in_usage(folder):
     usage = UsageTracker(folder).poll(alive=False)
     assert usage.attempts == {"done": 1, "lost": 1}
     assert (usage.failures, usage.done_seconds) == ({"lost": 1}, 4.0)
-    assert usage == usage_of(folder, folder.attempts(), Prices(), alive=False)
+    assert usage == UsageTracker(folder, Prices()).update(folder.attempts(), alive=False)
 
 
 def test_usage_of_a_running_attempt_is_capped_by_its_last_heartbeat(folder):
@@ -140,6 +140,6 @@ def test_cost_includes_both_core_hours_and_gpu_hours(tmp_path, monkeypatch):
     tried(folder, 0, "done", seconds=3600.0)
     record = folder.record
     record["job"]["resources"] |= {"gpus": 4, "cpus": 8}
-    usage = usage_of(folder, folder.attempts(), Prices(core_hour=0.1, gpu_hour=2.0))
+    usage = UsageTracker(folder, Prices(core_hour=0.1, gpu_hour=2.0)).update(folder.attempts())
     assert (usage.core_hours, usage.gpu_hours) == (8.0, 4.0)
     assert usage.cost == pytest.approx(8.8)

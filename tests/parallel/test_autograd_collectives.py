@@ -11,15 +11,13 @@ from tokenmill.parallel.autograd_collectives import (
     copy_in,
     gather_seq,
     scatter_seq,
-    split_seq,
     sum_out,
-    swap_rows,
 )
 from tokenmill.parallel.collectives import Group, alone
 from tokenmill.parallel.mesh import Mesh
 
-NAMES = ("copy_in", "sum_out", "gather_seq", "scatter_seq", "split_seq", "swap_rows")
-INVARIANT_INPUT = ("copy_in", "split_seq")
+NAMES = ("copy_in", "sum_out", "gather_seq", "scatter_seq", "swap_rows")
+INVARIANT_INPUT = ("copy_in",)
 CPU = torch.device("cpu")
 
 
@@ -34,8 +32,6 @@ def whole_map(name: str, leaves: list[Tensor]) -> list[Tensor]:
         return [torch.cat(leaves, dim=1)] * 2
     if name == "scatter_seq":
         return list((first + second).chunk(2, dim=1))
-    if name == "split_seq":
-        return [first.chunk(2, dim=1)[0], second.chunk(2, dim=1)[1]]
     pieces = [torch.split(leaf, ROWS[rank][0]) for rank, leaf in enumerate(leaves)]
     return [torch.cat([pieces[0][rank], pieces[1][rank]]) for rank in range(2)]
 
@@ -70,13 +66,9 @@ def test_autograd_collectives_return_their_input_on_a_single_rank() -> None:
     assert sum_out(inputs, group) is inputs
     assert gather_seq(inputs, group) is inputs
     assert scatter_seq(inputs, group) is inputs
-    assert split_seq(inputs, group) is inputs
-    assert swap_rows(inputs, group, sent=[2], received=[2]) is inputs
 
 
-@pytest.mark.parametrize("divide", [scatter_seq, split_seq])
-def test_sequence_length_not_divisible_by_the_group_size_raises_config_error(divide: object) -> None:
-    assert callable(divide)
+def test_sequence_length_not_divisible_by_the_group_size_raises_config_error() -> None:
     group = Group(rank=0, ranks=(0, 1, 2), device=CPU)
     with pytest.raises(ConfigError, match=r"not divisible(.|\n)*multiple of 3(.|\n)*4 positions"):
-        divide(values(2, 4, 3, seed=0), group)
+        scatter_seq(values(2, 4, 3, seed=0), group)

@@ -7,12 +7,13 @@ from pathlib import Path
 import orjson
 import pytest
 import yaml
+from tools.lib.token_dataset import TokenDataset
 
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
-from tokenmill.tokens.shards import TokenDataset, TokenShard
+from tokenmill.tokens.shards import TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer
 
 ROOT = Path(__file__).parents[2]

@@ -4,6 +4,7 @@ import errno
 from typing import Any
 
 import pytest
+from stored_attempts import quarantine_reason
 
 from tokenmill.errors import (
     GangError,
@@ -24,7 +25,6 @@ from tokenmill.run_folder.evidence.failures import (
     error_class,
     grow_resources,
     memory_cap,
-    quarantine_reason,
     state_class,
 )
 from tokenmill.run_folder.jobs.job import Resources

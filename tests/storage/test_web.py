@@ -9,12 +9,13 @@ from email.utils import formatdate
 
 import pytest
 from remote_inputs import archive, lines, table
+from stored_attempts import quarantine_reason
 from tools.lib.web_mock import Reply, WebMock
 
 from tokenmill import storage
 from tokenmill.data.readers import Account, read_documents
 from tokenmill.errors import InputChangedError, InputError, NetworkError, StorageError
-from tokenmill.run_folder.evidence.failures import error_class, quarantine_reason
+from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.jobs.job import Piece, Resources
 from tokenmill.storage import web as web_module
 

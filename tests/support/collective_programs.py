@@ -8,12 +8,11 @@ from torch import Tensor
 
 from tokenmill.parallel import collectives
 from tokenmill.parallel.autograd_collectives import (
+    RowSwap,
     copy_in,
     gather_seq,
     scatter_seq,
-    split_seq,
     sum_out,
-    swap_rows,
 )
 from tokenmill.parallel.collectives import (
     Group,
@@ -125,8 +124,8 @@ def primitive(world: World, name: str) -> dict[str, Tensor]:
     rank = group.rank
     part = (SHAPE[0], SHAPE[1] // 2, SHAPE[2])
     same, own = values(*SHAPE, seed=1), values(*SHAPE, seed=10 + rank)
-    leaf = {"copy_in": same, "split_seq": same, "gather_seq": values(*part, seed=10 + rank)}.get(name, own)
-    weight_shape = part if name in ("scatter_seq", "split_seq") else SHAPE
+    leaf = {"copy_in": same, "gather_seq": values(*part, seed=10 + rank)}.get(name, own)
+    weight_shape = part if name == "scatter_seq" else SHAPE
     weight = values(*weight_shape, seed=1 if name == "sum_out" else 20 + rank)
     if name == "swap_rows":
         leaf = values(sum(ROWS[rank][0]), 2, seed=10 + rank)
@@ -140,11 +139,11 @@ def primitive(world: World, name: str) -> dict[str, Tensor]:
 def _run(name: str, leaf: Tensor, group: Group) -> Tensor:
     if name == "swap_rows":
         sent, received = ROWS[group.rank]
-        return swap_rows(leaf, group, sent=sent, received=received)
+        return RowSwap([leaf], group, sent=sent, received=received).finish()[0]
     plain = {"copy_in": copy_in, "sum_out": sum_out}
     if name in plain:
         return plain[name](leaf, group)
-    divided = {"gather_seq": gather_seq, "scatter_seq": scatter_seq, "split_seq": split_seq}
+    divided = {"gather_seq": gather_seq, "scatter_seq": scatter_seq}
     return divided[name](leaf, group, dim=1)
 
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from tools.lib.token_dataset import TokenDataset
 
 from tokenmill.errors import ConfigError, FormatError, InputError, VersionError
-from tokenmill.tokens.shards import ShardOutput, ShardWriter, TokenDataset, TokenShard, open_shards
+from tokenmill.tokens.shards import ShardOutput, ShardWriter, TokenShard, open_shards
 
 SHA256 = bytes(range(32)).hex()
 

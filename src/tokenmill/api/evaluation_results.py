@@ -190,12 +190,6 @@ def list_details(path: str) -> dict[str, list[str]]:
     return selected
 
 
-def read_models_records(path: str) -> Iterator[tuple[str, list[Record]]]:
-    """Yield the name and the item records of each model at a path, reading one model at a time."""
-    for name, urls in list_details(path).items():
-        yield name, read_records(urls)
-
-
 def read_records(urls: Iterable[str]) -> list[Record]:
     """Return the item records of the given details files."""
     return [record for url in urls for record in read_details(piece_of(url))[1]]
@@ -237,12 +231,6 @@ def find_model_details(path: str) -> tuple[str, list[str]]:
             fix=f"choose one model, as in {shlex.quote(storage.join(path, names[-1]))}",
         )
     return names[0], models[names[0]]
-
-
-def details_of(path: str) -> list[Record]:
-    """Return the item records of the only model at a path. Raises as ``find_model_details`` does."""
-    _, urls = find_model_details(path)
-    return read_records(urls)
 
 
 def piece_of(path: str) -> Piece:

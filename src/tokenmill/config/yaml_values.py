@@ -311,21 +311,6 @@ def parse_overrides(overrides: Iterable[str] | None) -> list[Override]:
     return [Override.parse(text) for text in overrides or ()]
 
 
-def parse_override(text: str) -> tuple[Path, Any]:
-    """Return the keys and the value of ``a.b.0.c=VALUE`` or ``a.b+=MAPPING``.
-
-    >>> parse_override("jobs.train.config.learning_rate=1e-3")
-    (('jobs', 'train', 'config', 'learning_rate'), 0.001)
-    >>> parse_override("inputs.crawl=crawls/no #2")
-    (('inputs', 'crawl'), 'crawls/no #2')
-
-    Raises:
-        ConfigError: no ``=``, an empty key, or a value that is not YAML.
-    """
-    parsed = Override.parse(text)
-    return parsed.path, copy.deepcopy(parsed.value)
-
-
 def is_merge(text: str) -> bool:
     """Return whether an override has the form ``KEY+=MAPPING``."""
     return text.partition("=")[0].endswith("+")

@@ -58,17 +58,6 @@ def document_spans(documents: Tensor, *, causal: bool = True) -> Spans:
     return Spans(first.int(), end.int())
 
 
-def length_spans(cu_seqlens: Tensor, *, causal: bool = True) -> Spans:
-    """Return the spans [1, T] of sequences that are packed into a single row.
-
-    Args:
-        cu_seqlens: [N + 1] cumulative sequence lengths, from 0 to T.
-        causal: whether to prevent tokens from attending to later tokens.
-    """
-    documents = torch.arange(cu_seqlens.shape[0] - 1, device=cu_seqlens.device)
-    return document_spans(documents.repeat_interleave(cu_seqlens.diff())[None], causal=causal)
-
-
 def causal_mask(num_queries: int, num_keys: int, device: torch.device) -> Tensor:
     """Return a causal mask that aligns the last query with the last key.
 

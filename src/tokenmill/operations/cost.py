@@ -258,13 +258,6 @@ class UsageTracker:
                 self._ended_senders.add((launch, sender))
 
 
-def usage_of(
-    folder: JobFolder, records: Iterable[Mapping[str, Any]], prices: Prices, *, alive: bool = True
-) -> Usage:
-    """Return the usage of a job whose attempt records are already loaded. See ``UsageTracker.poll``."""
-    return UsageTracker(folder, prices).update(records, alive=alive)
-
-
 def final_record(folder: JobFolder, record: Mapping[str, Any]) -> dict[str, Any]:
     """Return the final record of a dead attempt that is still marked as running.
 

@@ -7,8 +7,7 @@ Each is a linear map over all ranks, and its backward pass is the transposed map
     sum_out       I ◄── P             all-reduce         identity
     gather_seq    R ◄── V             all-gather         reduce-scatter
     scatter_seq   V ◄── P             reduce-scatter     all-gather
-    split_seq     V ◄── I             keep local slice   all-gather
-    swap_rows     V ◄── V             all-to-all         reverse all-to-all
+    RowSwap       V ◄── V             all-to-all         reverse all-to-all
 
 The letters say how a value is distributed over the ranks, following ``spmd_types``:
 
@@ -88,31 +87,10 @@ def scatter_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
     return result
 
 
-def split_seq(inputs: Tensor, group: Group, *, dim: int = 1) -> Tensor:
-    """Keep this rank's slice along ``dim`` of a tensor that is equal on all ranks: I → V.
-
-    Raises:
-        ConfigError: the group size does not divide the dim.
-    """
-    if group.size == 1:
-        return inputs
-    _check_divisible(inputs, group, dim)
-    result: Tensor = _SplitSeq.apply(inputs, group, dim)  # type: ignore[no-untyped-call]  # torch's
-    return result
-
-
-def swap_rows(inputs: Tensor, group: Group, *, sent: Sequence[int], received: Sequence[int]) -> Tensor:
-    """Differentiable ``all_to_all`` of rows: V → V.
+class RowSwap:
+    """A differentiable ``all_to_all`` of the rows of several tensors, which starts when it is constructed.
 
     ``sent`` and ``received`` are the numbers of rows that go to and come from each rank.
-    """
-    if group.size == 1:
-        return inputs
-    return RowSwap([inputs], group, sent=sent, received=received).finish()[0]
-
-
-class RowSwap:
-    """An asynchronous ``swap_rows`` of several tensors, which starts when it is constructed.
 
     Work between the construction and ``finish`` overlaps with the communication. So does that work's backward
     pass: the gradients are sent in the backward of ``finish``, and awaited in the backward of the
@@ -186,18 +164,6 @@ class _ScatterSeq(torch.autograd.Function):
         ctx.group = group
         ctx.dim = dim
         return _reduce_scatter_along(inputs, group, dim)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return _gather(gradients[0], ctx.group, ctx.dim), None, None
-
-
-class _SplitSeq(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, inputs: Tensor, group: Group, dim: int) -> Tensor:
-        ctx.group = group
-        ctx.dim = dim
-        return inputs.chunk(group.size, dim)[group.rank].clone()  # a view would keep the whole tensor alive
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:

@@ -114,14 +114,6 @@ class Exchange:
         """Dispatch tokens [T, H], and return the rows for this rank's experts, sorted by expert."""
         return self.start_sending(tokens)()[0]
 
-    def bring_back(self, rows: Tensor) -> Tensor:
-        """Send the experts' results back, and return them by token as [T, k, H].
-
-        Dropped assignments get zeros.
-        """
-        [returned_rows] = self._start_back(rows)()
-        return torch.unflatten(_collect(returned_rows, self._inverse, 1), 0, (-1, self._num_active))
-
     def start_sending(self, tokens: Tensor, gates: Tensor | None = None) -> Callable[[], Sequence[Tensor]]:
         """Start dispatching tokens [T, H], and their gates [T, k] if given.
 

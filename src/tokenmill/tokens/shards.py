@@ -647,31 +647,3 @@ def check_tokenizer(
                 got=f"vocab_size {shard.vocab_size}, tokenizer {shard.tokenizer_sha256[:12]}",
                 fix="tokenize the documents with the model's tokenizer, or set the model's vocab_size to 0",
             )
-
-
-class TokenDataset:
-    """Random access to the documents of many token shards. Each document includes its end token."""
-
-    def __init__(self, shards: Sequence[TokenShard]) -> None:
-        self.shards = list(shards)
-        self._starts = np.cumsum([0, *map(len, self.shards)])
-
-    def __len__(self) -> int:
-        return int(self._starts[-1])
-
-    def __getitem__(self, index: int) -> NDArray[Any]:
-        """Return the token ids of a document. A negative index counts from the end.
-
-        Raises:
-            IndexError: there is no such document.
-        """
-        position = index + len(self) if index < 0 else index
-        if not 0 <= position < len(self):
-            raise IndexError(f"document {index} is out of range: there are {len(self)} documents")
-        number = int(np.searchsorted(self._starts, position, side="right")) - 1
-        return self.shards[number].document(position - int(self._starts[number]))
-
-    def verify(self) -> None:
-        """Check all shards against their checksums, and raise ``FormatError`` at the first damaged one."""
-        for shard in self.shards:
-            shard.verify()

@@ -14,7 +14,6 @@ from tokenmill.data.readers import read_documents
 from tokenmill.data.terms_of_use.robots_txt import AI_CRAWLERS, find_disallowed, parse_robots, split_url
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError, FormatError
-from tokenmill.recipes.loading import load_edition
 
 GPT = "User-agent: GPTBot\n"
 CLOSED = f"{GPT}Disallow: /".encode()
@@ -201,8 +200,7 @@ def test_suggested_unrecorded_keep_fix_works_when_a_robots_txt_block_was_added(d
     run("consent", tmp_path / "run", *given, fix)
 
 
-def test_version_1_parsing_of_robots_txt_and_meta_tags_is_unchanged():
-    assert parse_robots(b"User-agent GPTBot\nDisallow /", version=1) == []
+def test_noindex_for_an_ai_crawler_is_an_opt_out():
     page = b'<meta name="DeepSeekBot" content="noindex">'
     assert read_signals(page, "utf-8")["opt_outs"] == ["robots_meta"]
 
@@ -226,16 +224,6 @@ def test_opt_outs_for_newer_and_user_listed_crawlers_drop_documents(
     run("consent", tmp_path / "run", *given, f"jobs.consent.config.blocks.consent.more_crawlers={more}")
     [file] = tmp_path.glob("run/jobs/consent-*/data/documents/*")
     assert [document.text for document in read_documents(whole(file))] == kept
-
-
-@pytest.mark.parametrize("edition", [3, 4])
-def test_only_new_recipe_editions_use_the_extended_crawler_list(edition):
-    url = recipes.find_recipe("consent")
-    recipe = load_edition(url, ["inputs.robots_txt=a.warc.gz"], edition, need_inputs=False)
-    configs = json.dumps([job.config for job in recipe.jobs])
-    assert (configs.count('"version": 2'), "timpibot" in configs) == (
-        (2, True) if edition == 4 else (0, False)
-    )
 
 
 @pytest.mark.parametrize(

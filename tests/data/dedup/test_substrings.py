@@ -14,7 +14,7 @@ from tokenmill.data.dedup.substrings import (
     SubstringsConfig,
     SuffixesConfig,
     Unit,
-    cut_out,
+    cut_up,
     run_filter,
     run_repeats,
     run_suffixes,
@@ -30,6 +30,11 @@ Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
 PortFiles = Callable[[Task, str], list[Path]]
 MakeTask = Callable[..., Task]
+
+
+def cut_out(text, ranges):
+    pieces = cut_up(text, ranges)
+    return b"".join(pieces[::2]), pieces[1::2]
 
 
 def write(path: Path, texts: Sequence[str]) -> Path:

@@ -1,10 +1,11 @@
 """Tests of attributing a failed gang attempt to a node or to the job, and of excluding nodes."""
 
 import pytest
+from stored_attempts import find_cause
 
 from tokenmill.executors.nodes.blame import judge_attempt, lift_suspicion
 from tokenmill.executors.nodes.exclusions import affordable, excluded_nodes
-from tokenmill.executors.nodes.suspects import StepEnd, find_cause
+from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding

@@ -4,6 +4,7 @@ import itertools
 from dataclasses import replace
 
 import pytest
+from stored_attempts import quarantine_reason
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, DivergenceError, GangError, NodeError, StartError
@@ -12,7 +13,7 @@ from tokenmill.executors.control.postmortem import classify_losses, next_step
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.nodes.judge import reach_verdict
 from tokenmill.executors.nodes.suspects import StepEnd
-from tokenmill.run_folder.evidence.failures import at_fault, error_class, quarantine_reason
+from tokenmill.run_folder.evidence.failures import at_fault, error_class
 from tokenmill.run_folder.evidence.records import AttemptFailure, read_records
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 import torch
 from reported_gpu import REPORTED, world_on
+from stored_attempts import find_cause, quarantine_reason
 from tools.lib.alignment_jobs import task_of
 
 from tokenmill import recipes
@@ -22,10 +23,10 @@ from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.config import values
 from tokenmill.errors import ConfigError, GpuMemoryError, JobError
 from tokenmill.executors.gangs.ending import errors_recorded_by, record_error
-from tokenmill.executors.nodes.suspects import StepEnd, find_cause
+from tokenmill.executors.nodes.suspects import StepEnd
 from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.presets import preset
-from tokenmill.run_folder.evidence.failures import error_class, grow_resources, quarantine_reason
+from tokenmill.run_folder.evidence.failures import error_class, grow_resources
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.parallel_config import ParallelConfig

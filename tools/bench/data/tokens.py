@@ -16,12 +16,13 @@ from tools.bench.data.frame import Bench, Stopwatch, Work, comparison
 from tools.lib.corpus import documents
 from tools.lib.program import Row, new_row
 from tools.lib.tasks import new_task, port
+from tools.lib.token_dataset import TokenDataset
 
 from tokenmill.data.tokenize import TokenizeConfig, run
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.merge import ShardMergeConfig
 from tokenmill.tokens.merge import run as run_merge
-from tokenmill.tokens.shards import ShardOutput, TokenDataset, TokenShard
+from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.tokens.tokenizer import Tokenizer, train
 
 VOCAB_SIZE, TRAINING_TEXTS, NUM_SHARDS = 32_000, 1500, 16

@@ -24,7 +24,6 @@ from typing import Any
 from tokenmill.alignment.reinforcement.mixture.kinds import Member, check_names
 from tokenmill.alignment.reinforcement.mixture.members import KEY_COLUMN, NAME_COLUMN, CustomTools
 from tokenmill.alignment.reinforcement.multi_turn.agents import check_server, load_agent
-from tokenmill.alignment.reinforcement.multi_turn.calls import Caller
 from tokenmill.config.custom import import_custom
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError, InputError
@@ -155,11 +154,6 @@ class EnvironmentConfig:
         )
 
     @property
-    def agent_function(self) -> Any:
-        """The function that ``agent`` names."""
-        return import_custom(self.agent, "function", "environment.agent")
-
-    @property
     def is_lockstep(self) -> bool:
         """True if episodes advance in a fixed order."""
         has_agent = bool(self.agent) or not all(isinstance(member, CustomTools) for member in self.mixture)
@@ -287,12 +281,3 @@ def _union_schema(hints: Sequence[Any]) -> dict[str, Any]:
     if all(list(schema) == ["type"] for schema in schemas):
         return {"type": sorted(schema["type"] for schema in schemas), **nullable}
     return {"anyOf": schemas, **nullable}
-
-
-def call_within(seconds: float, function: Callable[[], Any]) -> Any:
-    """Call a function with a time limit, awaiting its result if it is async.
-
-    Raises the function's own errors, or ``CallTimeoutError``.
-    """
-    with Caller(seconds) as caller:
-        return caller.call(function)

@@ -17,12 +17,6 @@ MAX_LOG_BYTES = 200_000
 """Maximum bytes in one response. If a log has more new text, only its end is sent."""
 
 
-def choose_attempt(run: OpenRun, query: Query) -> tuple[str, dict[str, Any] | None]:
-    """Return the result of ``find_attempt``, with the record as the stored dict."""
-    job, record = find_attempt(run, query)
-    return job, dict(record.stored) if record else None
-
-
 def find_attempt(run: OpenRun, query: Query) -> tuple[str, AttemptRecord | None]:
     """Return the job and the attempt record that a query names.
 

@@ -502,24 +502,18 @@ class RemoveSubstrings(Filter, takes_batches=True):
         return None if is_long else "too_few_words"
 
 
-def cut_out(text: bytes, ranges: Sequence[Sequence[int]]) -> tuple[bytes, list[bytes]]:
-    r"""Return a text without the given byte ranges, and the list of pieces that were cut out.
+def cut_up(text: bytes, ranges: Sequence[Sequence[int]]) -> list[bytes]:
+    r"""Split a text into alternating kept and removed pieces.
 
     The ranges are shrunk to whole characters.
 
     Args:
         text: UTF-8.
-        ranges: (first, one past the last), sorted by the first.
+        ranges: the bytes to remove, as (first, one past the last), sorted by the first.
 
-    >>> cut_out("aäöb".encode(), [(0, 2), (2, 4)])
-    (b'\xc3\xb6b', [b'a\xc3\xa4'])
+    >>> cut_up("aäöb".encode(), [(0, 2), (2, 4)])
+    [b'', b'a\xc3\xa4', b'\xc3\xb6b']
     """
-    pieces = cut_up(text, ranges)
-    return b"".join(pieces[::2]), pieces[1::2]
-
-
-def cut_up(text: bytes, ranges: Sequence[Sequence[int]]) -> list[bytes]:
-    """Split a text into alternating kept and removed pieces. The arguments are those of ``cut_out``."""
     merged_ranges: list[list[int]] = []
     for start, end in ranges:
         if merged_ranges and start <= merged_ranges[-1][1]:

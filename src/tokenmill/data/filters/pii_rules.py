@@ -27,7 +27,6 @@ _TO_TOP_LEVEL = lazy_pattern(r".*\.(?:xn--[a-z0-9-]+|[a-z]{2,})", re.I)
 _TO_USUAL_TOP_LEVEL = lazy_pattern(
     r".*\.(?:com|org|net|edu|gov)\b|[a-z].*\.(?![jt]s|[gx]z)[a-z]{2}(?=\.)", re.I
 )
-_ACCENTED = lazy_pattern("[À-ÖØ-öø-ɏ]")
 _ESCAPE = lazy_pattern(r"\\(?:[nrt]|u[0-9A-Fa-f]{4})")
 _WHITE_SPACE_BY_ESCAPE = {r"\n": " \n", r"\r": " \n", r"\t": " \t"}
 _MAILBOX = lazy_pattern(r"\w(?:[\w.%+-]|(?<=\w)'(?=\w))*\Z")

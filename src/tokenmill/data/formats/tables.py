@@ -5,7 +5,7 @@ Rows are buffered into groups of a given size, and a reader can start at any gro
 """
 
 from collections.abc import Mapping
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 from tokenmill.base.extras import optional
 from tokenmill.data.document import ByteSink, Document, dump_metadata, to_line
@@ -20,16 +20,6 @@ from tokenmill.data.formats.column_types import (
 )
 
 COLUMNS = ("id", "text", "url", "metadata")
-
-
-class DocumentSink(Protocol):
-    """A writer of documents to one file."""
-
-    def write(self, document: Document, /) -> int:
-        """Add a document, and return its size in bytes before compression."""
-
-    def close(self) -> None:
-        """Flush, and finish the file."""
 
 
 class ArrowFile:

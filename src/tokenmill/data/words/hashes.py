@@ -65,17 +65,6 @@ def blank_width(data: Bytes, place: Integer) -> int:
 
 
 @compiled_lean
-def skip_blanks(data: Bytes, place: int) -> int:
-    """Return the offset of the next character that is not whitespace."""
-    while place < len(data):
-        width = blank_width(data, place)
-        if width == 0:
-            break
-        place += width
-    return place
-
-
-@compiled_lean
 def mix_hash(value: np.uint64) -> np.uint64:
     """Mix a value so that every bit of the result depends on all its bits. The result is never 0."""
     value = (value ^ (value >> _S32)) * _MIX_1

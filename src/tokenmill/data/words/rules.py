@@ -23,8 +23,6 @@ SPACY: dict[str, Any] = json.loads(Path(__file__).with_name("english_words.json"
 """spaCy's character classes, units and exceptions."""
 EXCEPTIONS: dict[str, tuple[str, ...]] = {chunk: tuple(words) for chunk, words in SPACY["exceptions"].items()}
 """Maps each known form to its fixed split into words."""
-SENTENCE_MARKS = frozenset(SPACY["sentence_ends"])
-"""The sentence terminals of spaCy's rule, which are fewer than Unicode's."""
 
 _LETTER = SPACY["letters"]
 _LOWER = SPACY["lower"]

@@ -205,10 +205,6 @@ class UserModules:
         """Return the paths of the small data files that the modules found so far refer to."""
         return sorted(path for path in self._files if not path.endswith(".py"))
 
-    def linked_folders(self, files: Mapping[str, SourceFile]) -> list[str]:
-        """Return an empty list. Nothing is linked any more, and the method is kept for existing callers."""
-        return []
-
     def _locate_below_path(self, path: str, top: str) -> str:
         """Return a file's path relative to the folder that holds its top-level module ``top``."""
         return os.path.relpath(path, os.path.dirname(self.places[top]))

@@ -67,13 +67,8 @@ def is_minority(num_faulty: int, num_nodes: int) -> bool:
     return num_faulty < num_nodes and num_faulty <= max(2, num_nodes // 8)
 
 
-def find_cause(records: Sequence[Record], end: StepEnd) -> Cause:
-    """Return the cause of an attempt that failed, given the records of its ranks."""
-    return weigh_evidence([AttemptRecord(record) for record in records], end)
-
-
 def weigh_evidence(records: Sequence[AttemptRecord], end: StepEnd) -> Cause:
-    """Return the cause of a failed attempt, like ``find_cause``, from ``AttemptRecord`` objects."""
+    """Return the cause of a failed attempt, given the records of its ranks."""
     own_errors = find_own_errors(records)
     if end.failed_nodes:
         return Cause(kind="node", error="the node failed", nodes=end.failed_nodes)

@@ -11,8 +11,7 @@ Shapes: T new tokens of any sequences, H hidden_size, V vocab_size.
 import functools
 import importlib
 import logging
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -30,8 +29,6 @@ MAX_TOKENS = 64
 
 More tokens are split over several passes.
 """
-Product = Callable[[Any, Any], object]
-"""Multiplies rows [T, I] by a weight into rows [T, O]."""
 _STEPS = "tokenmill.inference.generation.cpu_steps"
 _log = logging.getLogger("tokenmill.inference")
 

@@ -23,9 +23,6 @@ from tokenmill.inference.gpu.decoder import GpuDecoder
 from tokenmill.inference.uploads import upload
 from tokenmill.kernels.checking.fast_paths import is_on
 
-# Former limits of the plain decoder, kept for programs that import them.
-MAX_TEXTS = 32
-MAX_GUESSES = 8
 GPU_TYPES = ("cuda",)
 """The device types that decode with the package ``inference.gpu``."""
 

@@ -105,26 +105,6 @@ def nanoseconds(context: Any, array: Any, index: Any) -> Any:
 
 
 @intrinsic
-def matrix_at(context: Any, address: Any, num_rows: Any, num_columns: Any, like: Any) -> Any:
-    """Return a view [num_rows, num_columns] of the memory at an address, with the type of ``like``."""
-
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        array_type = signature.return_type
-        matrix = context.make_array(array_type)(context, builder)
-        element_type = context.get_data_type(array_type.dtype)
-        element_bytes = ir.Constant(ir.IntType(64), context.get_abi_sizeof(element_type))
-        data = builder.inttoptr(arguments[0], element_type.as_pointer())
-        shape = list(arguments[1:3])
-        strides = [builder.mul(shape[1], element_bytes), element_bytes]
-        # Looked up here, so that the module is imported only when code is compiled.
-        populate = require_internal("numba.np.arrayobj.populate_array", _PURPOSE)
-        populate(matrix, data, shape, strides, element_bytes, meminfo=None)
-        return matrix._getvalue()
-
-    return like(types.int64, types.int64, types.int64, like), generate
-
-
-@intrinsic
 def call_kernel(context: Any, step: Any, address: Any, first: Any, end: Any, num_tokens: Any) -> Any:
     """Call the compiled kernel at ``address``, which comes from ``product_code`` or ``step_code``.
 

@@ -52,7 +52,6 @@ from tokenmill.errors import (
 from tokenmill.run_folder.evidence.records import (
     AttemptFailure,
     AttemptRecord,
-    read_records,
     since_progress,
 )
 from tokenmill.run_folder.jobs.job import Resources
@@ -196,12 +195,6 @@ def death_class(
     if time_limit and beat is not None and beat["uptime_seconds"] >= time_limit:
         return "timeout" if shard_beat is not None and shard_beat["seconds"] >= min_timeout_seconds else "cut"
     return "lost"
-
-
-def quarantine_reason(records: Iterable[Mapping[str, Any]], resources: Resources) -> str:
-    """Return why a shard must be quarantined, given all its attempt records, or "" to retry it."""
-    failure = final_failure(read_records(records), resources)
-    return failure.message if failure else ""
 
 
 def final_failure(

@@ -20,8 +20,6 @@ from tokenmill.training.checkpointing.trigger import SaveTrigger
 from tokenmill.training.monitoring.status import StatusWriter
 from tokenmill.training.monitoring.stragglers import RankRole, Straggler, StragglerDetector
 
-WATCH_FIELDS = ("checkpoint_every_seconds", "straggler_seconds", "slow_step_factor", "slow_step_seconds")
-"""Config fields of ``WatchOptions`` and of the hang watchdog. No result depends on them."""
 _REREAD_SECONDS = 30.0
 """Seconds between re-reads of the job's ``stop_at_step``, which a later command may have changed."""
 

@@ -295,26 +295,6 @@ def _add_components(script: str, components: Sequence[Flags]) -> str:
     return "".join([*lines[:end], *added, *lines[end:]])
 
 
-def with_components(
-    script: str,
-    flags: Mapping[str, str],
-    parts: Sequence[GangPart],
-    site: Site,
-    minutes: int,
-    section: str = "",
-) -> str:
-    """Make a script for ``parts[0]`` heterogeneous by adding a component for each further part.
-
-    ``flags`` are the flags of the whole job.
-    """
-    sites = part_sites(parts, site, section)
-    components = [
-        request_flags(Need(part=part, seconds=60 * minutes), part_site, flags)
-        for part, part_site in zip(parts[1:], sites[1:], strict=True)
-    ]
-    return _add_components(script, components)
-
-
 # 2. The setup
 
 
