@@ -12,8 +12,7 @@ from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
-from tokenmill.data.filters.c4_paragraphs import C4Paragraphs, C4ParagraphsConfig
-from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig
+from tokenmill.data.filters.c4_quality import C4Paragraphs, C4ParagraphsConfig, C4Quality, C4QualityConfig
 from tokenmill.data.filters.call import Call, CallConfig
 from tokenmill.data.filters.citations import Citations, CitationsConfig
 from tokenmill.data.filters.classifier import Classifier, ClassifierConfig

@@ -1,7 +1,7 @@
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.filters.c4_paragraphs import C4Paragraphs, C4ParagraphsConfig
+from tokenmill.data.filters.c4_quality import C4Paragraphs, C4ParagraphsConfig
 
 LONG, SHORT = "x" * 200, "x" * 199
 

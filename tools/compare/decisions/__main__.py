@@ -28,8 +28,7 @@ from tools.lib.program import TOOLS, Row, new_parser, new_row, report, shared_da
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.filters.c4_bad_words import C4BadWords, C4BadWordsConfig
-from tokenmill.data.filters.c4_paragraphs import C4Paragraphs, C4ParagraphsConfig
-from tokenmill.data.filters.c4_quality import C4Quality, C4QualityConfig
+from tokenmill.data.filters.c4_quality import C4Paragraphs, C4ParagraphsConfig, C4Quality, C4QualityConfig
 from tokenmill.data.filters.fineweb_quality import FineWebQuality, FineWebQualityConfig
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetition, GopherRepetitionConfig

@@ -1,5 +1,12 @@
 """The quality rules of C4, which drop single lines as well as whole documents.
 
+    C4Quality      the published rules, followed by their kernels
+    StructuredC4   a variant that leaves code, tables, formulas and lists whole
+    ProseC4        a variant of that for extracted main text, which removes only buttons, counters and notices
+    C4Paragraphs   the rule of multilingual C4 on long lines, a block of its own
+
+``on_prose`` chooses the variant. The rule on bad words needs a list, and is in ``c4_bad_words``.
+
 A *fault* is the code of the rule that a line breaks, or 0. Lorem ipsum and curly brackets drop the whole
 document, and the other faults drop only the line. The line rules run as Numba kernels on UTF-8 bytes.
 
@@ -8,16 +15,22 @@ word length and policies follow the published code of C4.
 """
 
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from heapq import nlargest
+from itertools import groupby
 from typing import Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from tokenmill.base.deferred import lazy_pattern
 from tokenmill.base.jit import compiled, compiled_lean
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.text.plain import NO_BREAK_SPACES, Plain, plain_of
+from tokenmill.data.text.plain import NO_BREAK_SPACES, Plain, bytes_of, plain_of
+from tokenmill.data.text.prose import KINDS_KEY, Prose, ProseLine, prose_of
+from tokenmill.data.text.structure import TABLES
 from tokenmill.data.words import lexicon_of, words_of
 from tokenmill.data.words.hashes import BLANKS, Bytes, blank_width
 from tokenmill.data.words.languages import check_code
@@ -400,3 +413,263 @@ def _phrase_fault(kept: Bytes, first: int, last: int, rules: C4Rules) -> int:
 @compiled_lean
 def _lower(byte: int) -> int:
     return byte | 0x20 if 0x41 <= byte <= 0x5A else byte
+
+
+# The variant for Markdown, which leaves code, tables, formulas and lists whole. Only lines of prose are
+# removed. C4's rules on curly brackets and JavaScript were meant to remove code. In a text with code or
+# formulas, they are narrowed to three cases: an unfilled template, a program outside a code fence, which the
+# line rules would break, and a request to turn JavaScript on.
+
+_TOO_SHORT = (FEW_WORDS, NO_END)
+_NUMBER = r"(?:[0-9]{1,9}|[A-Za-z]|[ivx]{2,7}|[IVX]{2,7})[.)]"
+_ITEM = re.compile(rf"[ \t]*(?:[-*+]|{_NUMBER}) ")
+_ORDERED_OR_NESTED = re.compile(rf"\n(?:[ \t]+[-*+]|[ \t]*{_NUMBER}) ")
+_TERM = re.compile(r"\w\(|^--?\w|[^\W\d][_.][^\W\d]|::")
+"""Matches a signature, an option or a qualified name.
+
+In technical text, such a line is the heading of the lines after it.
+"""
+_SCRIPT_NOTICE = re.compile(
+    r"\b(?:enabled?|disabled|activate|turn(?:ed)? o(?:n|ff)|requires)\b", re.IGNORECASE
+)
+_CITATION_NOT_INDEX = re.compile(rf"\[edit]|(?<=[.,;:!?\"”])(?:{CITATION.pattern})+")
+"""Matches citation marks only after punctuation, so that an index such as ``x[0]`` stays."""
+
+
+class StructuredC4(C4Quality, takes_batches=True):
+    """A C4 filter that spares Markdown structure. Without any, it decides as ``C4Quality`` does."""
+
+    citation = CITATION
+    """The marks that are removed from a text without code or formulas."""
+
+    def __init__(self, config: C4QualityConfig) -> None:
+        super().__init__(config)
+        self._technical_rules = build_rules(replace(config, curly_bracket=False))
+
+    def judge(self, document: Document) -> str | None:
+        """Filter the document's lines of prose. If the document is dropped, its text is left unchanged."""
+        prose = prose_of(document)
+        document.annotate({KINDS_KEY: prose.kinds})
+        if not prose.has_structure and not _ORDERED_OR_NESTED.search(document.text):
+            return super().judge(document)
+        is_technical = has_notation(prose)
+        texts = prose.masked_lines
+        faults = self._find_faults(texts, is_technical)
+        if fatal := next((fault for fault in faults if fault in (LOREM_IPSUM, CURLY_BRACKET)), 0):
+            return FAULTS[fatal]
+        sentences = "".join(f"{text}\n" for text, fault in zip(texts, faults, strict=True) if not fault)
+        if not self._enough_sentences(sentences, document):
+            return "too_few_sentences"
+        return self._cut(document, texts, faults)
+
+    def _cut(self, document: Document, texts: Sequence[str], faults: Sequence[int]) -> str | None:
+        """Remove citation marks and the lines that break a rule, except those that the structure needs.
+
+        ``faults`` holds the code of the C4 rule that each line breaks, or 0. Returns the drop reason "empty"
+        if no text is left, and otherwise None.
+        """
+        prose = prose_of(document)
+        is_technical = has_notation(prose)
+        kept = []
+        needed = _find_needed(texts, faults) if any(faults) else [False] * len(faults)
+        for line, fault, is_needed in zip(prose.lines, faults, needed, strict=True):
+            # A line that is merely too short stays if it introduces or labels other lines, or belongs to a
+            # list.
+            is_term = is_technical and fault and _TERM.search(line.pieces[0])
+            is_spared = fault in _TOO_SHORT and (line.is_lead_in or is_needed or is_term)
+            if not fault or line.has_spans or is_spared:
+                kept.append(self._write(line, is_technical))
+            else:
+                self.tally.event(f"lines_dropped/{FAULTS[fault]}")
+        text = "\n".join(kept).strip("\r\n")
+        if text != document.text:
+            document.text = text
+            # Keep the detected kinds of text. A forum thread is still a thread without its shortest lines.
+            prose_of(document).kinds = prose.kinds
+        return None if text else "empty"
+
+    def _find_faults(self, texts: Sequence[str], is_technical: bool) -> list[int]:
+        """Return the code of the C4 rule that each line breaks, or 0 for a line that passes.
+
+        With ``is_technical``, the rules on JavaScript and curly brackets are narrower.
+        """
+        data = Plain("\n".join(texts).replace("\r", " ") + "\n").data
+        faults: list[int] = line_faults(data, self._technical_rules if is_technical else self._rules).tolist()
+        if not is_technical:
+            return faults
+        for index, text in enumerate(texts):
+            if faults[index] == JAVASCRIPT and not _SCRIPT_NOTICE.search(text):
+                faults[index] = 0
+            if faults[index] or not self._config.curly_bracket:
+                continue
+            has_template_or_program = "{{" in text or text.rstrip().endswith("{")
+            if has_template_or_program:
+                faults[index] = CURLY_BRACKET
+        return faults
+
+    def _write(self, line: ProseLine, is_technical: bool) -> str:
+        """Return a line without the citation marks in its prose, keeping its indentation."""
+        text = "".join(line.pieces)
+        if line.is_block or not self._config.remove_citations or "[" not in text:
+            return text
+        citation = _CITATION_NOT_INDEX if is_technical else self.citation
+        pieces = line.pieces.copy()
+        # The pieces alternate between prose and protected spans, such as inline code.
+        pieces[::2] = [citation.sub("", piece) for piece in pieces[::2]]
+        return "".join(pieces)
+
+
+def has_notation(prose: Prose) -> bool:
+    """Return whether a text has code or formulas. In such a text, brackets do not indicate junk."""
+    return any(span.kind != TABLES for span in prose.spans)
+
+
+def _find_needed(texts: Sequence[str], faults: Sequence[int]) -> list[bool]:
+    """Return for each line whether the text's structure needs it, even if it is too short.
+
+    A line is needed if it is in a numbered or nested list, or if it ends in a colon and introduces a kept
+    line. A list in which no item passes the rules is a menu, and may be removed as a whole.
+    """
+    needed: list[bool] = []
+    for is_list, run in groupby(texts, key=lambda text: bool(_ITEM.match(text))):
+        items = list(run)
+        item_faults = faults[len(needed) : len(needed) + len(items)]
+        is_kept_list = is_list and 0 in item_faults
+        needed += [is_kept_list and bool(_ORDERED_OR_NESTED.search("\n".join(items)))] * len(items)
+    for index, text in enumerate(texts[:-1]):
+        if faults[index] and text.rstrip().endswith(":"):
+            needed[index] |= needed[index + 1] or not faults[index + 1]
+    return needed
+
+
+# The variant for main text, from which an extractor has removed menus and banners. C4 read all the text of a
+# page, where a short line is most often a link, and a line with "JavaScript" is a warning. In the main text,
+# such lines are headings, list items, replies in a dialogue and paragraphs on programming. So this variant
+# removes a line only if it reads like a button, a counter or a notice. The phrases are English, as are C4's.
+
+_BUTTON = lazy_pattern(
+    r"[(«<←]*+ ?(?:advertisements?|ad|sponsored|share|share this|tweet|print|quote|reply|close|menu|play|tags"
+    r"|subscribe|log ?in|sign (?:in|up)|register now|follow us|attachments|loading|go back|skip ad|\[edit]"
+    r"|(?:read|learn|show|see|view|load) (?:more|less|all)|continue reading|click here|(?:shop|buy) now"
+    r"|related(?: links| articles| posts| stories| topics| products| content)?|featured article"
+    r"|privacy policy|cookie (?:policy|settings)|enable javascript"
+    r"|[\d.,]++k? (?:likes?|repl(?:y|ies)|comments?|shares?|views?))(?:\.\.\.|[ :)»›→>…]*+)"
+)
+"""Matches a whole line, in lower case, that is the label of a button or a link."""
+_COUNTER = lazy_pattern(r"#?\d{1,3}|\d\d?[/:]\d{0,2}|[.+←→✕\u00d7]")
+"""Matches a vote count, the number of a post or a slide, the length of a video, or an icon."""
+_MAX_NOTICE = 400
+"""Maximum length, in characters, of a line that can count as a notice because it contains a phrase."""
+_NOTICES = {
+    JAVASCRIPT: lazy_pattern(
+        r"\b(?:enable|activate|turn on|requires?|not support) javascript\b"
+        r"|\bjavascript (?:\w+ ){0,3}(?:enabled|disabled|required|turned o(?:n|ff))\b"
+    ),
+    POLICY: lazy_pattern(
+        r"\b(?:we|(?:this|our) (?:web ?)?site)(?: \w+){0,4} uses? cookies"
+        r"|\byou (?:\w+ )?(?:agree|accept|consent)"
+        r"|\bour (?:terms of use|privacy policy|cookie policy|use of cookies)"
+        r"|(?:^|[|·.] ?)(?:terms of use|privacy policy|cookie policy)(?:$| ?[|·])"
+    ),
+}
+_LEGAL_HEADING = lazy_pattern(r"(?:terms of use|privacy policy|cookie policy):")
+_TEMPLATE = lazy_pattern(r"\{\{|\{\s*$")
+_LEAKED_CODE = lazy_pattern(r"""\{[{%]|\{\s*$|\$\{|\) ?\{|\{ ?["']?[\w-]+["']? ?[:=]""")
+"""Matches a template, a script, a style sheet or JSON.
+
+Prose uses curly brackets only in place of round ones.
+"""
+_ATTACHED_CITATION = lazy_pattern(
+    r"\[edit]|\[citation\sneeded]|(?:(?<=\S)|(?<=[.,;:!?\"”]) (?=\[\d{1,3}](?:\[|\s*$|\s[A-Z])))\[\d{1,3}]"
+)
+"""Matches a citation mark that is attached to a word or follows punctuation.
+
+A free-standing mark is part of its sentence, as in "shown in [3]" or "Smith v Jones [2019]".
+"""
+
+
+class ProseC4(StructuredC4, takes_batches=True):
+    """A C4 filter that removes only buttons, counters, notices and citation marks from the text."""
+
+    citation = _ATTACHED_CITATION
+
+    def judge(self, document: Document) -> str | None:
+        """Filter the document's lines of prose. If the document is dropped, its text is left unchanged."""
+        prose = prose_of(document)
+        document.annotate({KINDS_KEY: prose.kinds})
+        lines_of_prose = prose.masked_lines
+        joined = "\n".join(lines_of_prose)
+        # Apply C4's line rules, and then clear the faults of the lines that are real content.
+        faults: list[int] = line_faults(
+            bytes_of(joined.replace("\u00a0", " ") + "\n"), self._technical_rules
+        ).tolist()
+        is_short = [fault == FEW_WORDS for fault in faults]
+        for index, fault in enumerate(faults):
+            if fault and _is_content(lines_of_prose, index, fault):
+                faults[index] = 0
+        if self._config.curly_bracket and "{" in joined:
+            code_pattern = _TEMPLATE if has_notation(prose) else _LEAKED_CODE
+            if any(
+                code_pattern.search(text)
+                for text, short in zip(lines_of_prose, is_short, strict=True)
+                if not short
+            ):
+                return FAULTS[CURLY_BRACKET]
+        if LOREM_IPSUM in faults:
+            return FAULTS[LOREM_IPSUM]
+        # Short lines are kept, but do not count towards ``min_sentences``.
+        lines = zip(lines_of_prose, faults, is_short, strict=True)
+        sentences = "".join([f"{text}\n" for text, fault, short in lines if not (fault or short)])
+        if not self._enough_sentences(sentences, document):
+            return "too_few_sentences"
+        # Rewrite the text only if it has a line to remove, or may have a citation mark.
+        if any(faults) or "[" in joined:
+            return self._cut(document, lines_of_prose, faults)
+        return None if document.text.strip() else "empty"
+
+
+def _is_content(texts: Sequence[str], index: int, fault: int) -> bool:
+    """Return whether line ``index``, which C4 would remove for ``fault``, is real content."""
+    line = texts[index].strip().lower()
+    if fault in _NOTICES:
+        if _LEGAL_HEADING.match(line):
+            return False
+        return len(line) > _MAX_NOTICE or line[0] in '"“' or not _NOTICES[fault].search(line)
+    if fault != FEW_WORDS:
+        return False
+    # A lone number after a line that ends in a colon is a value, and not a counter.
+    if _COUNTER.fullmatch(line):
+        return index > 0 and texts[index - 1].rstrip().endswith(":")
+    return not _BUTTON.fullmatch(line)
+
+
+# Multilingual C4's rule that a page must have several long lines. Xue et al. 2021, "mT5", NAACL, section 3.1:
+# three lines of at least 200 characters.
+
+
+@dataclass(frozen=True, kw_only=True)
+class C4ParagraphsConfig:
+    """Settings of the paragraphs filter."""
+
+    kind: Literal["c4_paragraphs"] = "c4_paragraphs"
+    """Block type."""
+    min_paragraphs: int = 3
+    """Minimum number of long lines."""
+    min_characters: int = 200
+    """Minimum number of characters of a long line."""
+
+
+class C4Paragraphs(Filter, takes_batches=True):
+    """Drops documents with few long lines."""
+
+    def __init__(self, config: C4ParagraphsConfig) -> None:
+        super().__init__(config.kind)
+        self._config = config
+
+    def judge(self, document: Document) -> str | None:
+        """Drop the document unless it has ``min_paragraphs`` lines of at least ``min_characters``."""
+        config = self._config
+        longest = nlargest(config.min_paragraphs, map(len, plain_of(document).text.split("\n")))
+        if len(longest) < config.min_paragraphs or (longest and longest[-1] < config.min_characters):
+            return "too_few_paragraphs"
+        return None

@@ -9,9 +9,7 @@ from dataclasses import replace
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
-from tokenmill.data.filters.c4_prose import ProseC4
-from tokenmill.data.filters.c4_quality import C4QualityConfig
-from tokenmill.data.filters.c4_structure import StructuredC4
+from tokenmill.data.filters.c4_quality import C4QualityConfig, ProseC4, StructuredC4
 from tokenmill.data.filters.fineweb_quality import FineWebQuality
 from tokenmill.data.filters.gopher_quality import GopherQuality, GopherQualityConfig
 from tokenmill.data.filters.gopher_repetition import GopherRepetition
