@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.recipes.block_defaults import find_new_defaults
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.inherited_prompts import find_prompt_source
 from tokenmill.run_folder.jobs.kinds import JobKind
@@ -28,9 +27,6 @@ def write_new_defaults(draft: RecipeDraft) -> RecipeDraft:
         for default in _NEW_JOB_DEFAULTS:
             if default.applies(draft, name, config):
                 config = default.add_to(config)
-        if _find_versioned_blocks(config):
-            blocks = [_with_new_defaults(block) for block in config["blocks"]]
-            config = {**config, "blocks": blocks}
         if config:
             draft = draft.with_job(name, {**job, "config": config})
     return draft
@@ -48,22 +44,6 @@ def use_newest_samples(draft: RecipeDraft) -> RecipeDraft:
         if newest != paths:
             inputs[name] = newest
     return replace(draft, inputs=inputs)
-
-
-def _reads_code(config: Mapping[str, Any]) -> bool:
-    reader = config.get("reader")
-    return isinstance(reader, Mapping) and reader.get("format") == "code"
-
-
-def _find_versioned_blocks(config: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the blocks of a config that have new defaults."""
-    blocks = config.get("blocks")
-    return list(filter(find_new_defaults, blocks)) if isinstance(blocks, list | tuple) else []
-
-
-def _with_new_defaults(block: Any) -> Any:
-    defaults = find_new_defaults(block)
-    return {**defaults, **block} if defaults else block
 
 
 def _tokenizes_listed_sources(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:
@@ -161,11 +141,6 @@ _NEW_JOB_DEFAULTS = (
     _JobDefault(_tunes_with_interval, {"heldout_points": 0}),
     _JobDefault(_is_export, {"prompt_defaults": "template"}),
     _JobDefault(_generates_from_chats, {"trained_prompt": True}),
-    _JobDefault(
-        lambda draft, job, config: _reads_code(config),
-        {"licence_version": 2},
-        section="reader",
-    ),
     _JobDefault(_is_export, {"exact_tokenizer": True}),
     _JobDefault(_answers_requests, {"trained_prompt": True}),
     _JobDefault(_evaluates_items, {"trained_prompt": "own_rows"}, section="writing"),

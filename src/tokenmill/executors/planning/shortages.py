@@ -6,7 +6,6 @@ that tokenmill chooses itself, because the recipe does not set them.
 """
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 
 from tokenmill.base import system
@@ -15,19 +14,13 @@ from tokenmill.executors.demands import JobSize
 from tokenmill.executors.launch import Executor
 from tokenmill.executors.planning.forecast import granted_resources, num_tasks_of, with_full_workload
 from tokenmill.executors.planning.scratch import find_scratch_bytes, is_scratch_in_memory
-from tokenmill.run_folder.jobs.job import Job, Recipe
+from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.sizes import estimate_scratch
 from tokenmill.run_folder.reporting import units
 
 PILOT_ADVICE = "; `tokenmill plan --pilot` measures the real need"
 _MAX_QUIET_SCRATCH_BYTES = 10**10
 """Scratch space that nearly every node has, so that a smaller need is not worth a warning."""
-
-
-def describe_memory_shortages(recipe: Recipe, sizes: Mapping[str, JobSize], executor: Executor) -> list[str]:
-    """Return a warning for each job in ``sizes`` that lacks memory, unless the recipe sets its memory."""
-    lines = [_describe_memory(job, sizes[job.name], executor) for job in recipe.jobs if job.name in sizes]
-    return [f"warning: {line}" for line in lines if line]
 
 
 def describe_shortages(job: Job, size: JobSize, executor: Executor) -> list[str]:
