@@ -21,8 +21,8 @@ from tokenmill.alignment import sft
 from tokenmill.alignment.examples import Examples
 from tokenmill.alignment.preparing.templates import PLAIN_TEMPLATE
 from tokenmill.alignment.verdict import probes
+from tokenmill.alignment.verdict.answers import find_question
 from tokenmill.alignment.verdict.evidence import Probes, TuningEvidence
-from tokenmill.alignment.verdict.questions import find_question
 from tokenmill.alignment.verdict.scores import Scores, compare
 from tokenmill.alignment.verdict.wording import (
     describe_details,

@@ -4,10 +4,8 @@
     script_run    the run to which a script adds its executors
     arguments     translates an executor's arguments into resources and site settings
     completions   tracks which ranks are done, and which pipeline did them
-    stock_record  compares a pipeline with what datatrove itself has recorded
     script_end    records whether the script has reached its end
     ranks         the job entries that the workers run
-    open_files    completes the files that a rank leaves open
 
 Workers import this package too. The executor classes need the driver, so they are imported only on first use.
 """

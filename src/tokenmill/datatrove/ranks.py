@@ -5,11 +5,15 @@ executor, its working folder and its import path. The workers load that record, 
 datatrove's own code.
 """
 
+import bz2
 import contextlib
 import functools
 import gc
+import gzip
 import importlib.metadata
+import io
 import json
+import lzma
 import pickle
 import sys
 import traceback
@@ -20,7 +24,6 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.base.internals import read_internal
 from tokenmill.data.datatrove_blocks import preload_splitter, speed_up
-from tokenmill.datatrove.open_files import complete_open_files
 from tokenmill.errors import FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports
@@ -194,3 +197,37 @@ def merge_stats(config: RanksConfig, task: Task) -> None:
             save_stats(folder, (read_stats(folder, rank) for rank in ranks))
         except AssertionError as error:  # datatrove refuses to add the statistics of different blocks
             task.alert("code_changed", f"stats.json is not merged, since the pipeline has changed: {error}")
+
+
+# The files that the steps of a rank leave open are completed, as the exit of datatrove's own process would.
+
+
+@contextlib.contextmanager
+def complete_open_files() -> Iterator[None]:
+    """After a block that succeeds, flush all plain files, and close its compressed and remote ones.
+
+    Those are valid only once they are closed. A plain file stays open, since a module may keep it for the
+    next rank.
+    """
+    from fsspec.spec import AbstractBufferedFile  # deferred: datatrove brings it
+
+    compressed = (gzip.GzipFile, bz2.BZ2File, lzma.LZMAFile)
+    plain = (io.BufferedWriter, io.BufferedRandom)
+    earlier = _find_files((*compressed, AbstractBufferedFile))
+    yield
+    # Each layer writes into the next one.
+    files = _find_files((io.TextIOWrapper, *compressed, AbstractBufferedFile, *plain))
+    for file in files:
+        with contextlib.suppress(ValueError, BrokenPipeError):  # it is closed, or its reader has ended
+            if isinstance(file, (io.TextIOWrapper, *plain)):
+                file.flush()
+            elif file not in earlier and file.writable():
+                file.close()
+
+
+def _find_files(classes: tuple[type, ...]) -> list[Any]:
+    """Return this process's instances of some classes, in the order of the classes."""
+    objects = gc.get_objects()
+    types = set(map(type, objects))
+    order = {cls: index for index, base in enumerate(classes) for cls in types if base in cls.__mro__}
+    return sorted((item for item in objects if type(item) in order), key=lambda item: order[type(item)])

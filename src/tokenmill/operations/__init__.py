@@ -11,5 +11,5 @@ verify, gc, idle                         check and remove files, unless tasks ma
 passes/                                  run the steps of verify, remove and similar commands as jobs
 alerts, notify, prometheus               alerts, notifications and metrics
 planning/                                pilot runs, their predictions, and the time budget
-site_probe, site_gpus                    draft a site file for a cluster
+site_probe                               draft a site file for a cluster
 """

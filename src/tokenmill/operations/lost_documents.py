@@ -6,17 +6,20 @@ loss repeats no work unless it changes the job's config.
 """
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import InputError
 from tokenmill.executors.run_state import JobStatus
+from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.operations.language_warnings import refuse_lost_languages
-from tokenmill.operations.missing_columns import refuse_missing_columns
 from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists, refuse_unchecked_code
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
 from tokenmill.storage.names import COMMAND_JSON
 
@@ -114,3 +117,23 @@ def fail_if_lost(status: JobStatus) -> JobStatus:
     """Return a job's status, which becomes ``failed`` if the job has lost documents."""
     loss = find_loss(status)
     return replace(status, state="failed", message=str(loss)) if loss else status
+
+
+def refuse_missing_columns(report: Mapping[str, Any]) -> None:
+    """Raise InputError if a condition names a column that all rows of a job lack.
+
+    A block with ``missing_column: count`` accepts that.
+    """
+    for job in report["jobs"]:
+        if any(block.get("missing_column") == "count" for block in list_configured_blocks(job["config"])):
+            continue
+        counters = job["counters"]
+        for name, count in counters.items():
+            block_name, _, column = name.partition("/rows_without/")
+            if column and count == counters.get(f"{block_name}/documents_in"):
+                raise InputError(
+                    f"the condition found no column {column!r} in {counted(int(count), 'row')}",
+                    where=f"job {job['name']}, block {block_name}",
+                    fix="check the spelling of the column; to treat it as null in every row, add "
+                    f"--set jobs.{job['name']}.config.blocks.where.missing_column=count",
+                )

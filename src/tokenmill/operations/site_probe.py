@@ -12,15 +12,15 @@ import json
 import math
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts, count_gpus
 from tokenmill.backends.slurm.cluster.nodes import count_nodes, node_size, without_reserved
 from tokenmill.backends.slurm.policy.access import Charge, find_default_account, list_charges
 from tokenmill.base.environment import variable
+from tokenmill.executors.references.named_files import load_hardware, named_files
 from tokenmill.executors.sites.site import DEFAULT_MAX_TASKS, Site
-from tokenmill.operations.site_gpus import list_matching_hardware
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.run_folder.reporting.units import counted
 
@@ -284,3 +284,38 @@ def _task_settings(cluster: ClusterFacts, partitions: Mapping[str, str]) -> Iter
         are_arrays_disabled = array_limit is not None and array_limit[0] == 0
         if are_arrays_disabled:
             yield "max_tasks", 100, "job arrays are disabled, so every task needs its own sbatch call"
+
+
+# Recognizing a partition's GPUs, for the key ``hardware``. SLURM knows only the GPU type and the node
+# features that the administrators have chosen, such as ``nvidia_a100-sxm4-40gb``, or the type ``a100`` with
+# the feature ``hbm40g``.
+
+_OTHER_VARIANTS = re.compile(r"pcie|nvl\b|\dg\.\d+gb")
+"""Matches variants that have no hardware file: PCIe cards, and slices of a GPU (MIG)."""
+_MEMORY_TOLERANCE = 0.05
+"""The share by which a GPU's usable memory may differ from the gigabytes in its name."""
+
+
+def list_matching_hardware(gpu_type: str, features: Iterable[str]) -> list[str]:
+    """Return the hardware descriptions that fit a node's GPUs, the one with the least memory first.
+
+    >>> list_matching_hardware("a100", []), list_matching_hardware("", ["A100", "hbm80g"])
+    (['a100-40gb', 'a100-64gb', 'a100'], ['a100'])
+    """
+    labels = [label.lower() for label in (gpu_type, *features)]
+    memory_by_name: dict[str, float] = {}
+    for name in named_files("configs/hardware"):
+        # The GPU type decides, if there is one. Both mi250 and mi250x name the MI250X.
+        model = re.escape(name.partition("-")[0].removesuffix("x"))
+        naming = [label for label in labels if re.search(rf"(?<![a-z0-9]){model}x?(?![a-z0-9])", label)]
+        if name == "cpu" or not naming or (gpu_type and labels[0] not in naming):
+            continue
+        if any(_OTHER_VARIANTS.search(label) for label in naming):
+            continue
+        # Other features may give the memory of the host, so only those about GPUs are read.
+        about_gpus = " ".join([*naming, *(label for label in labels if re.search("hbm|gpu|vram", label))])
+        sizes = [int(number) for number in re.findall(r"(\d+)gb?(?![a-z])", about_gpus)]
+        memory_bytes = load_hardware(name).memory_bytes
+        if not sizes or any(abs(memory_bytes / 2**30 - size) <= _MEMORY_TOLERANCE * size for size in sizes):
+            memory_by_name[name] = memory_bytes
+    return sorted(memory_by_name, key=lambda name: (memory_by_name[name], name))

@@ -20,12 +20,15 @@ measure and save, which differ from the trained ones under a schedule-free optim
 import contextlib
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
+from tokenmill import storage
 from tokenmill.config.values import plain as to_plain_data
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
+from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
@@ -33,12 +36,12 @@ from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.reporting.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenSource
 from tokenmill.training.callback_calls import CallbackCalls
+from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.compute_settings import collecting_together, compute_settings
 from tokenmill.training.custom.callbacks import Callbacks
 from tokenmill.training.first_step.pretraining import check_learner
 from tokenmill.training.gang import connect
 from tokenmill.training.hook import Hook, HookRunner
-from tokenmill.training.job_outputs import publish_outputs
 from tokenmill.training.learner import StepResult, build_learner
 from tokenmill.training.monitoring.profiler import StepProfiler
 from tokenmill.training.monitoring.records import is_logged
@@ -48,7 +51,7 @@ from tokenmill.training.planning.auto_options import choose_options
 from tokenmill.training.planning.out_of_memory import guarding_memory
 from tokenmill.training.samples.advice import advising_on_data
 from tokenmill.training.tracking.tracked_job import track_job
-from tokenmill.training.trainer_config import TrainerConfig
+from tokenmill.training.trainer_config import INITIAL_OUTPUT, TrainerConfig
 from tokenmill.training.training_data import (
     TrainingData,
     gather_footers,
@@ -351,3 +354,17 @@ class _TrainingLoop:
             self._monitor.report_totals()
         # This comes last, because it allows `tokenmill gc` to remove checkpoints.
         self._checkpointer.release()
+
+
+def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping[str, Any]]) -> None:
+    """Publish the last checkpoint, the permanent checkpoints and the logged metrics as job outputs."""
+    adopt_checkpoint(task, tensor_files.step_folder(task.progress_url, config.num_steps), "checkpoint")
+    if every := config.keep_checkpoints_every_steps:
+        steps = tensor_files.list_steps(task.progress_url)
+        kept_steps = [step for step in steps if step % every == 0 or step == config.num_steps]
+        adopt_kept(task, task.progress_url, kept_steps)
+    if config.keep_initial:
+        adopt_checkpoint(task, storage.join(task.progress_url, INITIAL_OUTPUT), INITIAL_OUTPUT)
+    with task.output("metrics/metrics.jsonl") as file:
+        for record in records:
+            file.write(storage.dump_json(record))

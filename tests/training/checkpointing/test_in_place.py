@@ -13,7 +13,7 @@ import torch
 from typer.testing import CliRunner
 
 from tokenmill import storage
-from tokenmill.api.passes.imported_files import list_source_problems
+from tokenmill.api.passes.commands import list_source_problems
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.errors import IdentityError, InputError

@@ -3,8 +3,10 @@
 import re
 
 from tokenmill.alignment.preparing.config import PrepareConfig
-from tokenmill.alignment.preparing.first_rows import has_tokenized_rows
 from tokenmill.alignment.rows import LossOn
+from tokenmill.alignment.tokenized_rows import is_tokenized
+from tokenmill.data.chat_rows import read_chat_rows
+from tokenmill.data.readers import Account
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.turns import find_unstopped_ending
@@ -132,3 +134,13 @@ def report_date(config: PrepareConfig, task: Task, tokenizer: Tokenizer) -> None
         task.report.note(f"Options of {task.job.name}", note)
     elif config.template_date:
         task.warn(f"{key} has no effect, since the chat template does not call strftime_now")
+
+
+def has_tokenized_rows(config: PrepareConfig, task: Task) -> bool:
+    """Return whether the shard's first row is tokenized (has ``input_ids`` and no text).
+
+    If such a shard has no chat template, a later row of messages counts as malformed.
+    """
+    rows = read_chat_rows(task.inputs("rows"), config.reader, config.columns, Account(), config.only_columns)
+    _, first = next(rows, ("", {}))
+    return config.kind == "conversations" and is_tokenized(first)

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.api.arguments import (
     PathLike,
     PlacementKeywords,
@@ -18,13 +19,15 @@ from tokenmill.api.arguments import (
     check_keywords,
 )
 from tokenmill.api.options import output_of_function
-from tokenmill.api.passes.imported_files import list_source_problems
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.removal.entries import RemovalEntries
-from tokenmill.errors import ConfigError
+from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.models.checkpoint.sources import SourceReader
 from tokenmill.operations import verify
 from tokenmill.operations.progress import verify_progress
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, read_index
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import is_unfinished
 
 
@@ -127,3 +130,36 @@ def remove_documents(place: PassPlace, entries: RemovalEntries, *, is_confirmed:
             fix="pass domain, url, id, text or pattern",
         )
     return RemovalTask(place=place, tokenizer=entries.tokenizer).carry_out(request, is_confirmed=is_confirmed)
+
+
+# The model files outside a run that its imported checkpoints read in place. ``verify`` reports problems with
+# these files separately, because no repair can restore them.
+
+
+def list_source_problems(run_url: str, job: str = "") -> list[str]:
+    """Return a message for each source file of an imported checkpoint that has changed or is unreadable."""
+    problems = []
+    for name, folder in folders_of(run_url, job).items():
+        urls = []
+        # The manifest may be damaged, which is not reported here.
+        with contextlib.suppress(TokenmillError, OSError, KeyError, TypeError, ValueError):
+            urls = [folder.at(output["path"]) for output in (folder.manifest() or {}).get("outputs", ())]
+        for url in urls:
+            if url.endswith(f"/{INDEX_NAME}"):
+                problems += [f"{name}: {problem}" for problem in _check_sources(url)]
+    return problems
+
+
+def _check_sources(index_url: str) -> Iterator[str]:
+    try:
+        digests = read_index(index_url).get("sources", {})
+    except TokenmillError:  # the index was deleted, is reported as damaged, or is not a checkpoint's
+        return
+    reader = SourceReader(index_url.rpartition("/")[0], digests)
+    for url in filter(storage.is_local, digests):  # a file from the Hub can be downloaded again
+        try:
+            reader.find_unchanged(url)
+        except TokenmillError as error:
+            yield f"{error.what}: {url}"
+        except OSError as error:
+            yield f"a file of the model cannot be read: {error}"

@@ -4,5 +4,4 @@
 
     editor ──a message──▶ session ──an answer──▶ screen
        └──/COMMAND──▶ commands ──┘
-                         └──▶ saved, which reads and writes conversation files
 """

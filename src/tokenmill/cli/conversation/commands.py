@@ -1,4 +1,7 @@
-"""The slash commands of the chat, and the rules that distinguish them from messages."""
+"""The slash commands of the chat, and the rules that distinguish them from messages.
+
+A saved chat is one line of JSON, which is also a valid row of fine-tuning data.
+"""
 
 import json
 import re
@@ -9,14 +12,13 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.api.arguments import build_options
 from tokenmill.api.model_options import TextOptions
-from tokenmill.cli.conversation.saved import dump_conversation, read_conversation
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.conversation.session import ChatSession
 from tokenmill.config.values import nearest, unknown
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.run_folder.reporting.units import counted
-from tokenmill.tokens.chat.messages import template_options
+from tokenmill.tokens.chat.messages import Chat, template_options
 
 SETTINGS = ("system", *(item.name for item in fields(TextOptions)), "chat_template_kwargs")
 _QUOTES = '"""'
@@ -32,6 +34,7 @@ _KEYS = {
     "Ctrl-X Ctrl-E": "write the message in $EDITOR",
     "Ctrl-C": "stop the answer, or clear the current input",
 }
+_FORM = 'one JSON object {"messages": […], "options": {…}}, or a list of messages'
 
 
 def is_command(text: str) -> bool:
@@ -229,3 +232,38 @@ COMMANDS = {
     "/help": _Command(_help, "", "show this list"),
     "/exit": _Command(_exit, "", "end the chat, as Ctrl-D does"),
 }
+
+
+def dump_conversation(chat: Chat, options: TextOptions) -> bytes:
+    """Serialize a conversation and its sampling options as one line of JSON."""
+    row = {
+        "messages": [message.as_dict() for message in chat.messages],
+        "tools": chat.tools,
+        "chat_template_kwargs": chat.options,
+        "options": asdict(options),
+    }
+    text = json.dumps({key: value for key, value in row.items() if value}, ensure_ascii=False)
+    return f"{text}\n".encode(errors="backslashreplace")  # a lone surrogate becomes its escape in JSON
+
+
+def read_conversation(path: str) -> tuple[Chat, Mapping[str, Any], list[str]]:
+    """Read a saved chat, and return the conversation, its sampling options, and the unused keys.
+
+    Raises:
+        InputError: the file cannot be read, or a message is malformed.
+        FormatError: the file does not hold a conversation.
+    """
+    try:
+        value = json.loads(storage.read_text(path))
+    except (ValueError, RecursionError) as error:
+        raise FormatError(
+            "the file is not a conversation", where=path, expected=_FORM, got=str(error)
+        ) from error
+    row = dict(value) if isinstance(value, dict) else {"messages": value}
+    options = row.pop("options", None) or {}
+    if not isinstance(row.get("messages"), list) or not isinstance(options, dict):
+        raise FormatError("the file is not a conversation", where=path, expected=_FORM, got=f"{value!r:.100}")
+    chat_fields = [row.pop(key, None) for key in ("messages", "tools", "chat_template_kwargs")]
+    unused = set(row)
+    chat = Chat.read(*chat_fields, unused=unused)
+    return chat, options, sorted(unused)

@@ -60,7 +60,7 @@ class Where(Filter, takes_batches=True):
     """Keeps a row if the condition is true.
 
     Other rows are dropped as ``not_met``, or as ``unknown`` if a null leaves the result open.
-    ``operations.missing_columns`` checks the counters ``rows_without/COLUMN``.
+    ``operations.lost_documents`` checks the counters ``rows_without/COLUMN``.
 
     Args:
         config: the condition.

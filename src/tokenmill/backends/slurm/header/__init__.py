@@ -4,6 +4,6 @@
                        │                                                 │
                     options, the options of sbatch                     trial, sbatch --test-only
 
-A dry run with ``--batch-script FILE`` plans for the ``PlannedAllocation``, and ``files`` checks the paths in
-the header. The SLURM executor uses ``trial`` for the scripts that it writes itself.
+A dry run with ``--batch-script FILE`` plans for the ``PlannedAllocation``, and checks the paths in the
+header. The SLURM executor uses ``trial`` for the scripts that it writes itself.
 """
