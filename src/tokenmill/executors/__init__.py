@@ -3,7 +3,8 @@
 Each module or package below may import those listed after it, but none listed before it. None imports a
 back end::
 
-    control/              the driver, which polls the jobs and launches those that can run; the dry run
+    control/              the driver, which polls the jobs and launches those that can run; the dry run.
+                          Its docstring defines the words tick, successor, substitute, scope and partners.
     planning/             chooses tasks, time and memory where the recipe sets none
     adapter               gives an executor default behaviour for the optional protocols (capabilities)
     refusals              the reasons to refuse a run, which an executor returns before the run starts

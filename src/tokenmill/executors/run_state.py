@@ -95,7 +95,19 @@ def job_status(folder: JobFolder, *, driven: bool = True, queue: QueueAnswer | N
 
 
 def _incomplete_status(folder: JobFolder, driven: bool, queue: QueueAnswer | None) -> JobStatus:
-    """Return the state of a job that has no manifest yet."""
+    """Return the state of a job that has no manifest yet.
+
+    For example, a job has 10 shards, of which 4 are done:
+
+        what else is found                                      state
+        shard 7 has used up its retries                         failed, even while other shards run
+        the newest launch runs, and has leased shards 4 and 5   running
+        that launch has ended, and no driver runs               stopped
+        the same, but a controller is queued                    planned, since the controller continues it
+        that launch is still queued                             planned
+
+    Until its shards are listed, the job is ``waiting`` instead of ``planned``.
+    """
     launch = next(reversed(folder.launch_order()), "")  # the newest launch, or "" if there is none
     has_queue = bool(launch) and is_queued(folder, launch)
     # Tasks that no scheduler has started end with their driver.

@@ -18,6 +18,7 @@ Usually a driver polls all jobs of its run and waits for all their shards. A sco
 calls share one run: ``map`` may wait for only some shards, and a datatrove script may poll only some jobs.
 
 A ``Node`` is a job in the recipe's graph, with its folder and its parents. Machines are called hosts here.
+The package's docstring defines the other terms.
 """
 
 import time

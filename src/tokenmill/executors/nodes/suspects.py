@@ -95,7 +95,17 @@ def weigh_evidence(records: Sequence[AttemptRecord], end: StepEnd) -> Cause:
 
 
 def _cause_without_error(records: Sequence[AttemptRecord], end: StepEnd, nodes: set[str]) -> Cause:
-    """Return the cause of an attempt in which no rank recorded an error of its own."""
+    """Return the cause of an attempt in which no rank recorded an error of its own.
+
+    For example, a gang ran on the nodes n1 to n4:
+
+        evidence                                       kind     blamed nodes
+        n3 has no records; the others lost a peer      launch   n3, for certain
+        n3 recorded no end; the others lost a peer     killed   n3
+        n3 recorded no end; the others timed out       hang     n3
+        no node recorded an end                        killed   none, since they are no minority
+        every rank only lost a peer                    lost     none
+    """
     lost_kind = next((record.kind for record in records if record.outcome == "lost"), "")
     if lost_kind in (*NOT_THE_NODE, "oom"):
         return Cause(kind=lost_kind, error=f"the scheduler ended it ({lost_kind})")

@@ -208,6 +208,13 @@ def _find_replaced(name: str, flags: Flags, job: Job, part: GangPart) -> str:
     """Describe the job's request that the flag ``name`` overrides.
 
     Returns "" if the flag agrees with the request, or if the job only has the default for that resource.
+    For example, a gang asks for 2 ranks, each with 1 GPU and 8 cores:
+
+        flag of the site      result
+        cpus-per-task: 4      "8 cores per task"
+        cpus-per-gpu: 8       "", since that is the same request
+        gpus: 4               "2 GPUs"
+        mem: 100G             "", since the job has the default memory
     """
     value = str(flags[name] or "")
     if name == "time" and "time_seconds" not in job.sized:
