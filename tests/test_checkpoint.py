@@ -16,13 +16,12 @@ from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.tensor_files import (
     Box,
     Checkpoint,
-    State,
     open_folder,
     open_pieces,
     write_index,
     write_shard,
 )
-from tokenmill.run_folder.files.checkpoint_index import read_index
+from tokenmill.run_folder.files.checkpoint_index import State, list_steps, read_index
 from tokenmill.run_folder.jobs.job import Piece
 
 STATE = State(step=7, consumed_tokens=700, model={"hidden_size": 4}, extra={"tokenizer_sha256": "ab"})
@@ -158,14 +157,14 @@ def test_checkpoint_on_object_store_is_read_checked_for_truncation_and_removed(
         assert torch.equal(opened.read(name), value), name
     part = opened.read("model.weight", offset=(2, 1), shape=(3, 4))
     assert torch.equal(part, TENSORS["model.weight"][2:5, 1:])
-    assert tensor_files.list_steps(base) == [7]
+    assert list_steps(base) == [7]
     shard = f"{folder}/shard-00000.safetensors"
     for cut in (0, 4, 100, -1):
         storage.write_atomic(shard, storage.read_bytes(shard)[:cut])
         with pytest.raises(FormatError, match=r"damaged(.|\n)*shard-00000\.safetensors"):
             {name: open_folder(folder).read(name) for name in TENSORS}
     tensor_files.remove(folder)
-    assert tensor_files.list_steps(base) == []
+    assert list_steps(base) == []
 
 
 def test_folder_without_index_is_not_a_checkpoint(tmp_path: Path) -> None:
@@ -173,18 +172,18 @@ def test_folder_without_index_is_not_a_checkpoint(tmp_path: Path) -> None:
     save(tmp_path / "step-000002")
     save(tmp_path / "step-000010")
     (tmp_path / "step-x").mkdir()
-    assert tensor_files.list_steps(str(tmp_path)) == [2, 10]
+    assert list_steps(str(tmp_path)) == [2, 10]
     with pytest.raises(
         InputError, match=r"no checkpoint was found at this path(.|\n)*a folder with index\.json"
     ):
         open_folder(str(tmp_path / "step-000001"))
-    assert tensor_files.list_steps(str(tmp_path / "none")) == []
+    assert list_steps(str(tmp_path / "none")) == []
 
 
 def test_removing_a_checkpoint_deletes_its_folder_and_is_idempotent(tmp_path: Path) -> None:
     folder = save(tmp_path / "step-000002")
     tensor_files.remove(folder)
-    assert tensor_files.list_steps(str(tmp_path)) == []
+    assert list_steps(str(tmp_path)) == []
     assert not (tmp_path / "step-000002").exists()
     tensor_files.remove(folder)
 

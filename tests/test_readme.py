@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tools.lib.manual_pages import list_written_pages
 
-from tokenmill.data.pipeline import BLOCKS
+from tokenmill.data.builtin_blocks import BLOCKS
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text(encoding="utf-8")

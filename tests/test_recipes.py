@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tokenmill import recipes
-from tokenmill.config import yaml_values
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.sites.site import Site
 from tokenmill.run_folder.jobs.job import Sharding, Task
@@ -85,7 +85,7 @@ def test_input_glob_without_matches_reports_which_file_types_exist(recipe_path, 
 
 def test_recipe_round_trips_through_run_json_and_unknown_key_is_reported(recipe_path, crawl):
     recipe = recipes.load_recipe(recipe_path, [f"inputs.crawl={crawl}"])
-    assert recipes.recipe_of_run(yaml_values.plain(recipe), "run.json") == recipe
+    assert recipes.recipe_of_run(plain(recipe), "run.json") == recipe
     values = asdict(recipe)
     values["jobs"][1]["config"]["num_word"] = 3
     with pytest.raises(ConfigError, match="did you mean 'num_words'") as caught:

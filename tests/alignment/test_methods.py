@@ -33,6 +33,7 @@ from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError
 from tokenmill.kernels.checking.fast_paths import recording_use
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.files.training_status import read_training_statuses
 from tokenmill.run_folder.jobs.job import Sharding, TaskStopped
 from tokenmill.training.optimization.torch_optimizer import TorchOptimizer
@@ -128,7 +129,7 @@ def test_stopped_rl_training_saves_checkpoint_and_resumes_to_identical_weights(s
     )
     with pytest.raises(TaskStopped):
         run_task("on_policy", config, task)
-    assert tensor_files.list_steps(task.progress_url) == [2]
+    assert list_steps(task.progress_url) == [2]
     resumed, whole = (trained("reinforce", small, tmp_path / name) for name in "ab")
     torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
     assert [each["step"] for each in metrics_of(resumed)] == [1, 2, 3]
@@ -174,7 +175,7 @@ def test_checkpoint_every_seconds_saves_checkpoints_and_updates_training_status(
     task = task_of(tmp_path, small[METHODS["dpo"][1]])
     config = {"batch_size": 8, "num_steps": 3, "checkpoint_every_seconds": 1e-9}
     run_task(METHODS["dpo"][0], config, task)
-    assert tensor_files.list_steps(task.progress_url) == [2, 3]
+    assert list_steps(task.progress_url) == [2, 3]
     [status] = read_training_statuses(task.job_url)
     assert (status.step, status.checkpoint_step) == (3, 3)
     assert status.tokens_per_second > 0

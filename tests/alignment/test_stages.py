@@ -18,10 +18,11 @@ from tokenmill.alignment.adapter_base import compare_fingerprints, take_fingerpr
 from tokenmill.alignment.adapter_export import add_descriptions, collect_adapter
 from tokenmill.alignment.stages import add_history
 from tokenmill.errors import FormatError, IdentityError
-from tokenmill.models.checkpoint.tensor_files import State, open_pieces
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.huggingface.families import read_config
 from tokenmill.models.presets import preset
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.chat.defaults import PromptDefaults
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exported_prompt import build_tokenizer_files

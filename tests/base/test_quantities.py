@@ -8,6 +8,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.base.quantities import PATTERNS, parse_duration, parse_size
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 
@@ -27,7 +28,7 @@ class Limits:
 
 def build(text):
     values = yaml_values.parse_yaml(text, "limits.yaml")
-    return yaml_values.build(Limits, values.mapping, values.place)
+    return config_values.build(Limits, values.mapping, values.place)
 
 
 @pytest.mark.parametrize(("text", "seconds"), (SBATCH_TIMES | OTHER_TIMES).items())

@@ -13,6 +13,7 @@ import yaml
 
 from tokenmill.config import yaml_values
 from tokenmill.config.differences import find_differences
+from tokenmill.config.values import build, load_entry, plain
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.run_folder.jobs.job import Job, Recipe, Task
 
@@ -59,7 +60,7 @@ class Everything:
 
 def failure(mapping: dict[str, Any]) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
-        yaml_values.build(Everything, mapping, "recipe.yaml")
+        build(Everything, mapping, "recipe.yaml")
     return caught.value
 
 
@@ -74,15 +75,15 @@ def test_nested_config_builds_into_dataclasses_and_round_trips():
         "shares": {"web": 0.75, "code": 1},
         "limit": None,
     }
-    built = yaml_values.build(Everything, mapping, "test")
+    built = build(Everything, mapping, "test")
     assert built.blocks == (Language(languages=("en", "no")), Length(min_words=5))
     assert built.extra == Optimizer(betas=(0.1, 0.2))
     assert built.pair == ("x", Optimizer())
     assert isinstance(built.optimizer.learning_rate, float)
     assert isinstance(built.shares["code"], float)
-    again = yaml_values.plain(built)
+    again = plain(built)
     assert again["blocks"][0]["languages"] == ["en", "no"]
-    assert yaml_values.build(Everything, again, "test") == built
+    assert build(Everything, again, "test") == built
 
 
 @pytest.mark.parametrize(
@@ -147,8 +148,8 @@ def test_long_values_are_truncated_in_config_errors():
 
 def test_recipe_round_trips_through_plain_values():
     recipe = Recipe(name="r", inputs={"a": ("x", "y")}, jobs=(Job(name="j", entry="m.f", inputs={"i": "a"}),))
-    assert yaml_values.build(Recipe, yaml_values.plain(recipe), "run.json") == recipe
-    assert yaml_values.build(Recipe, dataclasses.asdict(recipe), "run.json") == recipe
+    assert build(Recipe, plain(recipe), "run.json") == recipe
+    assert build(Recipe, dataclasses.asdict(recipe), "run.json") == recipe
 
 
 def test_yaml_parses_scientific_numbers_and_keeps_yes_no_times_and_dates_as_strings():
@@ -221,11 +222,11 @@ def test_load_yaml_reads_utf8_and_rejects_other_bytes_missing_files_and_folders(
 def test_config_error_location_is_the_file_line_or_the_set_override():
     values = yaml_values.parse_yaml("steps: 1\noptimizer:\n  learning_rate: fast\n", "r.yaml")
     with pytest.raises(ConfigError) as caught:
-        yaml_values.build(Everything, values.mapping, values.place)
+        build(Everything, values.mapping, values.place)
     assert caught.value.where == "r.yaml line 3: optimizer.learning_rate"
     values = yaml_values.override(values, ["optimizer.learning_rate=slow"])
     with pytest.raises(ConfigError) as caught:
-        yaml_values.build(Everything, values.mapping, values.place)
+        build(Everything, values.mapping, values.place)
     assert caught.value.where == "r.yaml --set optimizer.learning_rate=slow: optimizer.learning_rate"
 
 
@@ -304,7 +305,7 @@ def bare(config, task):
 
 
 def test_load_entry_returns_the_function_and_its_config_class():
-    assert yaml_values.load_entry(f"{__name__}.entry") == (entry, Everything)
+    assert load_entry(f"{__name__}.entry") == (entry, Everything)
 
 
 @pytest.mark.parametrize(
@@ -321,7 +322,7 @@ def test_load_entry_returns_the_function_and_its_config_class():
 )
 def test_load_entry_rejects_invalid_entry_names(name, part):
     with pytest.raises(ConfigError, match=part):
-        yaml_values.load_entry(name, "here")
+        load_entry(name, "here")
 
 
 def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
@@ -330,9 +331,9 @@ def test_an_entry_that_lacks_a_package_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(MissingExtraError, match=r"tokenmill\[train\]"):
-        yaml_values.load_entry("needs_torch.run")
+        load_entry("needs_torch.run")
     with pytest.raises(MissingExtraError, match="pip install surely_not_installed"):
-        yaml_values.load_entry("needs_other.run")
+        load_entry("needs_other.run")
 
 
 @pytest.mark.parametrize(

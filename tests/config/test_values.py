@@ -13,6 +13,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.config import values, yaml_values
+from tokenmill.config.values import build, load_entry
 from tokenmill.errors import ConfigError, MissingExtraError
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -71,8 +72,8 @@ WRONG = [
 @pytest.mark.parametrize("mapping", FITTING)
 def test_worker_config_builder_gives_the_same_objects_as_the_yaml_builder(mapping):
     built = values.build(Outer, mapping, "job")
-    assert built == yaml_values.build(Outer, mapping, "job")
-    assert repr(built) == repr(yaml_values.build(Outer, mapping, "job"))  # 1 == 1.0
+    assert built == build(Outer, mapping, "job")
+    assert repr(built) == repr(build(Outer, mapping, "job"))  # 1 == 1.0
     assert values.build(Outer, values.plain(built), "job") == built
 
 
@@ -82,7 +83,7 @@ def test_worker_config_builder_rejects_the_same_values_as_the_yaml_builder(mappi
         values.build(Outer, mapping, "job")
     assert caught.value.where == f"job: {where}"
     with pytest.raises(ConfigError):
-        yaml_values.build(Outer, mapping, "job")
+        build(Outer, mapping, "job")
 
 
 @pytest.mark.not_quick
@@ -93,9 +94,9 @@ def test_worker_and_yaml_config_builders_agree_on_all_shipped_recipes(tmp_path):
         given = [f"inputs.{name}={tmp_path / 'input'}" for name in inputs]
         recipe = recipes.load_recipe(str(path), given, need_inputs=False)
         for job in recipe.jobs:
-            _, cls = yaml_values.load_entry(job.entry)
+            _, cls = load_entry(job.entry)
             built = values.build(cls, job.config, job.name)
-            assert repr(built) == repr(yaml_values.build(cls, job.config, job.name))
+            assert repr(built) == repr(build(cls, job.config, job.name))
 
 
 def test_config_field_of_an_unsupported_type_is_rejected():

@@ -20,7 +20,7 @@ from kenlm_package import need_kenlm
 from typer.testing import CliRunner, Result
 
 from tokenmill import cli
-from tokenmill.data.builtin_blocks import BlockConfig
+from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.data.decontaminate import DecontaminateConfig
 from tokenmill.data.filters.c4_bad_words import C4BadWordsConfig
 from tokenmill.data.filters.classifier import ClassifierConfig
@@ -32,7 +32,7 @@ from tokenmill.data.filters.toxic_words import ToxicWordsConfig
 from tokenmill.data.filters.unigram import UnigramConfig
 from tokenmill.data.filters.url import UrlConfig
 from tokenmill.data.formats.reading import ReaderConfig
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig, run
+from tokenmill.data.pipeline import PipelineConfig, run
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.operations.report import collect
 from tokenmill.run_folder.jobs.job import Piece, Task, Tolerance

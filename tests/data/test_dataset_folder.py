@@ -6,7 +6,8 @@ import pytest
 import yaml
 
 from tokenmill.data.dataset_folder import DatasetExportConfig, FolderConfig, run, run_folder
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece, Task
 

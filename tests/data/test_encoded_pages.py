@@ -12,7 +12,8 @@ import pytest
 from tokenmill.data.document import Document, EncodedDocument, to_line
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.filters import page_language
-from tokenmill.data.readers import Account, ReaderConfig, read_batches
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_batches
 from tokenmill.data.text.encodings import decode_html, recode_html
 from tokenmill.data.text.html_detection import is_html
 from tokenmill.data.text.utf8 import is_plain_utf8

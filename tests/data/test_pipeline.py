@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.extract import ExtractConfig
 from tokenmill.data.filters.gopher_quality import GopherQualityConfig
 from tokenmill.data.filters.language import LanguageConfig
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig, run
+from tokenmill.data.pipeline import PipelineConfig, run
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.writers import WriterConfig
 from tokenmill.errors import ConfigError, InputError

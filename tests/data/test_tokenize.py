@@ -13,15 +13,9 @@ from tokenmill.data.code.layout import RepositoryLayout
 from tokenmill.data.code.parts import join_files
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.heldout import choose_heldout, is_heldout
-from tokenmill.data.tokenize import (
-    TokenizeConfig,
-    TrainTokenizerConfig,
-    encode_documents,
-    load_tokenizer,
-    run,
-    run_train,
-)
+from tokenmill.data.tokenize import TokenizeConfig, encode_documents, load_tokenizer, run, run_train
 from tokenmill.data.vocabulary.tokenizer_report import display_token
+from tokenmill.data.vocabulary.tokenizer_training import TrainTokenizerConfig
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped, Tolerance

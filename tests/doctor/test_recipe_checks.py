@@ -17,7 +17,7 @@ from tokenmill import cli, recipes
 from tokenmill.api.estimates import build_request
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.cli.doctor import DoctorOptions, _make_recipe_executor
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.doctor.recipe import job, rank
 from tokenmill.doctor.recipe.planning import plan_checks
 from tokenmill.doctor.recipe.results import RecipeResult, judge_recipe, read_job_result, recipe_table
@@ -38,7 +38,7 @@ def plan(name, *overrides, jobs=()):
 
 def check(gang, run_dir):
     [node] = lay_out(gang, str(run_dir)).values()
-    job.run(yaml_values.build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
+    job.run(build(job.JobCheckConfig, node.job.config, "test"), new_task(node.folder.url))
     return read_job_result(node.job, node.folder, "", "logs")
 
 
@@ -49,7 +49,7 @@ def model(trained_model):
 
 def test_doctor_check_job_copies_model_layout_and_resources_of_the_job_but_no_inputs():
     [gang] = plan("llama-8b", "jobs.train.config.seq_len=4096")["train"].jobs
-    built = yaml_values.build(job.JobCheckConfig, gang.config, "test")
+    built = build(job.JobCheckConfig, gang.config, "test")
     assert built.models["checkpoint"].num_parameters == 8_030_261_248  # Llama 3 8B
     assert (built.pretraining.seq_len, built.pretraining.parallel.tp) == (4096, 2)
     own = gang.resources
@@ -126,7 +126,7 @@ def test_doctor_reports_a_wrong_inference_kernel_by_name(model, tmp_path):
 @pytest.mark.parametrize("name", ["moe-30b", "own-model", "chat-model", "train-and-evaluate", "mamba-2"])
 def test_doctor_check_jobs_for_shipped_recipes_have_valid_configs(name):
     for gang in plan(name).values():
-        assert yaml_values.build(job.JobCheckConfig, gang.jobs[0].config, name).models
+        assert build(job.JobCheckConfig, gang.jobs[0].config, name).models
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from trained import HELDOUT, TrainedModel, pieces_of
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, FormatError, IdentityError, InputError
 from tokenmill.evaluation.evaluate_config import DetailsMergeConfig, EvaluateConfig
 from tokenmill.evaluation.results import summarise

@@ -15,12 +15,13 @@ from trained import TrainedModel
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.engine import Engine
 from tokenmill.inference.stage import load_stage
-from tokenmill.models.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
+from tokenmill.models.checkpoint.tensor_files import Box, open_pieces, write_index, write_shard
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 
 
 @pytest.mark.slow_except("tp-tied", "tp-uneven-heads", "pp-own-head", "pp-hybrid")

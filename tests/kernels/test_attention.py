@@ -12,9 +12,8 @@ from tokenmill.kernels.attention import (
     attention_fused,
     attention_reference,
     attention_with_lse,
-    document_spans,
 )
-from tokenmill.kernels.attention_masks import causal_mask
+from tokenmill.kernels.attention_masks import causal_mask, document_spans
 
 KERNELS = {"reference": attention_reference, "fused": attention_fused, "choice": attention}
 

@@ -38,7 +38,7 @@ from tokenmill.models.origins import model_at
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.run_folder.files.checkpoint_index import read_index
+from tokenmill.run_folder.files.checkpoint_index import list_steps, read_index
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.training.checkpointing.exporting import export_model
 from tokenmill.training.checkpointing.importing import write_checkpoint
@@ -266,7 +266,7 @@ def test_continued_pretraining_carries_the_block_through_pruning_and_another_lay
     two(tmp_path / "job", inputs, config, rank0=2)
     (tmp_path / "published/model.safetensors").unlink()
     one(tmp_path / "job", inputs, config)
-    assert tensor_files.list_steps(str(tmp_path / "job/progress")) == [6]
+    assert list_steps(str(tmp_path / "job/progress")) == [6]
     for name in ("initial", "step-000006"):
         saved = tensor_files.open_folder(str(tmp_path / "job/progress" / name))
         export_model(ModelExportConfig(dtype="float32"), saved, None, str(tmp_path / name))

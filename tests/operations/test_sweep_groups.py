@@ -40,7 +40,7 @@ def train_with_own_tokenizer(config: Options, task: Task) -> None:
     from training_programs import MODEL
 
     from tokenmill.config.values import plain
-    from tokenmill.models.checkpoint.tensor_files import State
+    from tokenmill.run_folder.files.checkpoint_index import State
     from tokenmill.training.checkpointing.importing import publish_weights
 
     train(config, task)

@@ -14,8 +14,9 @@ from tokenmill.alignment.preparing.encoding import read_unweighted
 from tokenmill.cli import app
 from tokenmill.cli.parsing.other_commands import translate_command
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.data.batch_encoder import _find_appended_ids
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.evaluation.tasks.items import whole_file
 from tokenmill.recipes import load_recipe
 from tokenmill.recipes.conversion.datasets import Dataset
@@ -370,7 +371,7 @@ def test_convert_reports_dataset_fractions_unequal_columns_and_repeats_as_unsupp
 def test_converted_recipe_reads_only_the_dataset_columns_listed_in_the_config():
     write_rows("a.jsonl")
     convert(SFT, datasets=[{"path": "a.jsonl", "columns": ["messages"]}])
-    options = yaml_values.build(PrepareConfig, load_options("examples"), "examples")
+    options = build(PrepareConfig, load_options("examples"), "examples")
     ((_, row, *_),) = read_unweighted(options, [whole_file(storage.absolute("a.jsonl"))], Account())
     assert list(row) == ["messages"]
 

@@ -8,9 +8,10 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.document import Document
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig
+from tokenmill.data.pipeline import PipelineConfig
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.operations.report import collect
 
@@ -51,7 +52,7 @@ def test_dclm_filter_keeps_comments_and_alt_text_and_cleans_lines_like_dclm():
     )
     job = next(job for job in recipes.load_recipe("dclm", need_inputs=False).jobs if job.name == "filter")
     documents = iter([Document(id="a", text=html)])
-    for block in yaml_values.build(PipelineConfig, job.config, yaml_values.Place("dclm")).blocks:
+    for block in build(PipelineConfig, job.config, Place("dclm")).blocks:
         if block.kind not in ("url", "language"):
             documents = BLOCKS[type(block)](block).run(documents)
     [kept] = documents

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill.cli import app
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
@@ -75,5 +76,5 @@ def test_override_that_cannot_be_written_as_text_is_refused(key, value):
 
 
 def test_recipe_draft_accepts_overrides_given_as_plain_strings():
-    draft = RecipeDraft(jobs={}, inputs={}, place=yaml_values.Place(""), overrides=("jobs.a+={b: 1}",))
+    draft = RecipeDraft(jobs={}, inputs={}, place=Place(""), overrides=("jobs.a+={b: 1}",))
     assert list(find_job_overrides(draft, "a")) == [(("b",), "jobs.a+={b: 1}")]

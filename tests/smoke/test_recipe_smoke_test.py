@@ -20,7 +20,7 @@ from tokenmill.api import smoke_testing
 from tokenmill.api.estimates import build_request
 from tokenmill.api.options import Output
 from tokenmill.base import system
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build, load_entry
 from tokenmill.data.trained.train_classifier import TrainClassifierConfig
 from tokenmill.data.trained.train_scorer import TrainScorerConfig
 from tokenmill.errors import ConfigError, IdentityError
@@ -107,7 +107,7 @@ def scratch(tmp_path, monkeypatch):
 def test_every_shipped_recipe_shrinks_to_valid_jobs_that_stay_on_this_machine(name):
     tiny = shrink(name)
     for job in tiny.recipe.jobs:
-        config = yaml_values.build(yaml_values.load_entry(job.entry)[1], job.config, job.name)
+        config = build(load_entry(job.entry)[1], job.config, job.name)
         assert not job.resources.gpus
         assert job.resources.tasks <= 16
         assert not job.kind.writes_outside

@@ -13,7 +13,8 @@ from stored_attempts import quarantine_reason
 from tools.lib.web_mock import Reply, WebMock
 
 from tokenmill import storage
-from tokenmill.data.readers import Account, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import read_documents
 from tokenmill.errors import InputChangedError, InputError, NetworkError, StorageError
 from tokenmill.run_folder.evidence.failures import error_class
 from tokenmill.run_folder.jobs.job import Piece, Resources

@@ -10,6 +10,7 @@ from trained import TEXTS, TrainedModel, pieces_of
 
 from tokenmill.evaluation.in_training import InTrainingConfig, run
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import step_folder
 from tokenmill.run_folder.jobs.job import Piece, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -97,4 +98,4 @@ def learn_as_one_of_two(rank: int, *arguments: Any) -> Learned:
 
 def weights(folder: str, step: int) -> dict[str, torch.Tensor]:
     """Everything that a checkpoint of a training holds."""
-    return tensor_files.open_folder(tensor_files.step_folder(f"{folder}/progress", step)).tensors("")
+    return tensor_files.open_folder(step_folder(f"{folder}/progress", step)).tensors("")

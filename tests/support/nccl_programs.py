@@ -15,6 +15,8 @@ from tools.lib.runs import wait_until
 from tokenmill.alignment import weights
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel import collectives
+from tokenmill.run_folder.files import checkpoint_index
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State
 from tokenmill.training.checkpointing import checkpointer
 
 
@@ -52,7 +54,7 @@ def _unread_barrier(group):
 def finds_index(world, folder, writer, barrier):
     """Whether a checkpoint is complete after its save, if rank 0 lets rank 1 look first where it can."""
     looked, write_index = Path(folder, "looked"), tensor_files.write_index
-    step_folder = tensor_files.step_folder(folder, 1)
+    step_folder = checkpoint_index.step_folder(folder, 1)
 
     def write_late(*arguments, **options):
         wait_until(looked.exists, 0.1 if barrier == "sound" else 60, step=0.01)
@@ -67,7 +69,7 @@ def finds_index(world, folder, writer, barrier):
         mock.patch.object(weights if writer == "weights" else checkpointer, "barrier", function),
     ):
         if writer == "weights":
-            state = tensor_files.State(step=1, consumed_tokens=1, model={}, extra={})
+            state = State(step=1, consumed_tokens=1, model={}, extra={})
             weights.write_weights([], step_folder, state, world.everyone)
         else:
             policy = checkpointer.SavePolicy(in_background=writer == "background")
@@ -75,7 +77,7 @@ def finds_index(world, folder, writer, barrier):
             saver.save([], step=1, consumed_tokens=1)
             if policy.in_background:
                 saver.finish()
-        is_there = Path(step_folder, tensor_files.INDEX_NAME).exists()
+        is_there = Path(step_folder, INDEX_NAME).exists()
         looked.touch()
     return is_there
 

@@ -14,6 +14,7 @@ from tokenmill import storage
 from tokenmill.cli import app
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.run_folder import holds
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer
@@ -133,7 +134,7 @@ def watching_steps():
 def open_last_state(run):
     """Return the newest checkpoint in the present folder of a run's training."""
     root = folders_of(str(Path(run).absolute()))["train"].at("progress")
-    return tensor_files.open_folder(tensor_files.step_folder(root, tensor_files.list_steps(root)[-1]))
+    return tensor_files.open_folder(step_folder(root, list_steps(root)[-1]))
 
 
 def read_weights(run):

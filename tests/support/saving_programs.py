@@ -17,6 +17,7 @@ from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.mesh import Mesh
 from tokenmill.parallel.parts import divide
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy
 from tokenmill.training.checkpointing.saving import local_tensors
 from tokenmill.training.optimization.clipping import clip_scale, gradient_norm
@@ -108,8 +109,8 @@ class Small:
 
     def branch(self, url: str) -> None:
         """Begin where the newest checkpoint of another run ends."""
-        step = tensor_files.list_steps(url)[-1]
-        opened = tensor_files.open_folder(tensor_files.step_folder(url, step))
+        step = list_steps(url)[-1]
+        opened = tensor_files.open_folder(step_folder(url, step))
         state = self.progress.branch(opened, local_tensors([self.buckets], self.optimizer))
         self.done, self.optimizer.num_updates = state.step, state.extra["counters"]["num_updates"]
 

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import torch
 
-from tokenmill.models.checkpoint.tensor_files import Box, State, open_pieces, write_index, write_shard
+from tokenmill.models.checkpoint.tensor_files import Box, open_pieces, write_index, write_shard
 from tokenmill.models.parameters import initialise
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer, train

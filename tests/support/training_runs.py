@@ -7,9 +7,9 @@ from typing import Any
 from tools.lib.ranks import pool, succeeded
 from training_programs import CONFIG, Outcome, train
 
-from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.curves.figures import figures_so_far
 from tokenmill.operations.curves.reading import CurveReader
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.training.trainer_config import TrainerConfig
 
@@ -50,4 +50,4 @@ def plots(folder: Path) -> dict[str, dict[str, list[list[float]]]]:
 
 
 def steps(folder: Path) -> list[int]:
-    return tensor_files.list_steps(str(folder / "progress"))
+    return list_steps(str(folder / "progress"))

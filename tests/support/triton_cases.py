@@ -36,10 +36,9 @@ from tokenmill.kernels.attention import (
     attention_reference,
     attention_triton,
     attention_with_lse,
-    document_spans,
     soft_capped_backward,
 )
-from tokenmill.kernels.attention_masks import Spans
+from tokenmill.kernels.attention_masks import Spans, document_spans
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.convolution import causal_convolution_reference, causal_convolution_triton
 from tokenmill.kernels.cross_entropy import IGNORED, VocabularyRows, chunk_reference, chunk_triton

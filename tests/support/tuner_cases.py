@@ -46,8 +46,9 @@ def import_tuned_kernels():
 def compare_all(compare, label):
     """Use sizes at which even the largest blocks are whole, masked, and cut by the end."""
     from tokenmill.kernels import attention, grouped_mm
+    from tokenmill.kernels.attention_masks import document_spans
 
-    spans = attention.document_spans(torch.arange(3).repeat_interleave(torch.tensor([20, 1, 379]))[None])
+    spans = document_spans(torch.arange(3).repeat_interleave(torch.tensor([20, 1, 379]))[None])
     capped = attention.ScoreOptions(soft_cap=1.5)
     ends = torch.tensor([0, 150, 151, 300], dtype=torch.int32)
     compare.gradients(

@@ -10,6 +10,7 @@ from tools.lib.alignment_jobs import ROWS, files, run_job, run_task, task_of, wr
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import TaskStopped
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.table import check_optimizer, entry_of
@@ -30,7 +31,7 @@ def test_adamw_8bit_memory_estimate_uses_8_bit_state_except_for_embedding():
 def test_checkpoint_round_trips_uint8_tensors(tmp_path):
     tensors = {"a": torch.tensor([0, 7, 255], dtype=torch.uint8), "b": torch.ones(2)}
     boxes = {name: tensor_files.Box.whole(each) for name, each in tensors.items()}
-    state = tensor_files.State(step=0, consumed_tokens=0, model={}, extra={})
+    state = State(step=0, consumed_tokens=0, model={}, extra={})
     tensor_files.write_index(str(tmp_path), state, [tensor_files.write_shard(str(tmp_path), 0, boxes)])
     torch.testing.assert_close(tensor_files.open_pieces(files(tmp_path)).tensors(""), tensors)
 

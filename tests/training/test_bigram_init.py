@@ -14,6 +14,7 @@ from training_runs import files, metrics, one, plots, two
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.families import family_of
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.tokens.shards import ShardOutput, TokenShard
 from tokenmill.training.bigram_init import Bigrams, fit_bigrams
 from tokenmill.training.parallel_config import ParallelConfig
@@ -94,7 +95,7 @@ def test_initial_heldout_losses_use_final_evaluation_sample_and_survive_a_resume
         "bigram_init": pytest.approx(compute_bigram_loss(tmp_path / "progress/initial", ids), rel=1e-5),
     }
     assert plots(tmp_path)["Loss"]["held out"][0][0] == 0
-    assert f"initial/{tensor_files.INDEX_NAME}" in [output["name"] for output in outcome.outputs]
+    assert f"initial/{INDEX_NAME}" in [output["name"] for output in outcome.outputs]
 
 
 @pytest.mark.not_quick
@@ -106,7 +107,7 @@ def test_evaluating_and_saving_initial_weights_does_not_change_training(tmp_path
     two(tmp_path / "plain", {"tokens": inputs["tokens"]}, config)
     two(tmp_path / "measured", inputs, replace(config, keep_initial=True))
     plain, measured = (files(tmp_path / name, 2) for name in ("plain", "measured"))
-    assert plain.pop(tensor_files.INDEX_NAME) != measured.pop(tensor_files.INDEX_NAME)
+    assert plain.pop(INDEX_NAME) != measured.pop(INDEX_NAME)
     assert plain == measured
     assert tensor_files.open_folder(str(tmp_path / "measured/progress/initial")).state.step == 0
 

@@ -26,7 +26,8 @@ from tools.lib.program import new_parser, new_row, report, work_folder
 from transformers.optimization import get_scheduler
 
 from tokenmill.cli import app
-from tokenmill.config.yaml_values import build, load_entry, load_yaml
+from tokenmill.config.values import build, load_entry
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.recipes.draft import paths_of
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.training.schedules.lr import learning_rate

@@ -22,7 +22,8 @@ from tools.lib.program import Row, new_parser, new_row, report
 
 from tokenmill.data.document import Document
 from tokenmill.data.filters import code_origin
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.source_files.licence_scope import FolderLicences, find_file_licence
 from tokenmill.run_folder.jobs.plan import cut
 from tokenmill.run_folder.listing.locations import files_of_paths

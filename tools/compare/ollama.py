@@ -20,6 +20,7 @@ from tools.lib.program import Row, exit_on_sigterm, new_parser, new_row, report,
 
 from tokenmill.inference.resolving import folder_of, tokenizer_of
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.tokens.prompts import prompt_ids
 
 TEMPLATES = {
@@ -54,7 +55,7 @@ def compare(ollama: Ollama, model: str, target: Path, title: str) -> Iterator[Ro
     source = folder_of(model, "checkpoint")
     tokenizer = tokenizer_of(source, model, "")
     trained = ""
-    if Path(source, tensor_files.INDEX_NAME).exists():
+    if Path(source, INDEX_NAME).exists():
         trained = tensor_files.open_folder(source).state.extra.get("tuning", {}).get("system_prompt") or ""
     tokenmill("export", model, target, "--format", "ollama")
     name = ollama.create(target)

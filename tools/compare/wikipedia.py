@@ -24,7 +24,8 @@ from tools.lib.program import Row, machine, new_parser, new_row, report
 from tools.lib.tasks import piece_of
 
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import read_documents
 
 PEER = """
 import bz2, io, json, sys, mwxml

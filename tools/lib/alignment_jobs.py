@@ -14,11 +14,12 @@ from tools.lib.tasks import piece_of
 
 from tokenmill.config import values
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.huggingface.families import write_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
 

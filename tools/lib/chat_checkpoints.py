@@ -11,9 +11,9 @@ import torch
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
-from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.pretrained_config import files_of
@@ -58,7 +58,7 @@ def write_model(folder: Path, template: str, system: str, variables: Mapping[str
         "config": {"seq_len": 512},
         "tuning": {"system_prompt": system, "chat_template_kwargs": variables},
     }
-    state = tensor_files.State(step=0, consumed_tokens=0, model=asdict(sizes), extra=extra)
+    state = State(step=0, consumed_tokens=0, model=asdict(sizes), extra=extra)
     write_checkpoint(
         str(folder / "checkpoint"),
         ((f"model.{name}", each) for name, each in weights.items()),

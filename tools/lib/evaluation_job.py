@@ -20,9 +20,10 @@ from tokenmill import storage
 from tokenmill.evaluation.tasks.items import Item, Problem
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.evaluation.tasks.suites import PromptingConfig
-from tokenmill.models.checkpoint.tensor_files import Box, State, write_index, write_shard
+from tokenmill.models.checkpoint.tensor_files import Box, write_index, write_shard
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import hf_files
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files
 
 HERE = Path(__file__).resolve().parent

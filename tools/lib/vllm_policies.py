@@ -13,6 +13,7 @@ from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import State
 
 
 def write_policy(
@@ -29,7 +30,7 @@ def write_policy(
         for name, each in Transformer(sizes).state_dict().items()
     }
     extra = {"config": {"dtype": "float32", "seq_len": 64}}
-    state = tensor_files.State(step=0, consumed_tokens=0, model=values.plain(sizes), extra=extra)
+    state = State(step=0, consumed_tokens=0, model=values.plain(sizes), extra=extra)
     tensor_files.write_index(str(folder), state, [tensor_files.write_shard(str(folder), 0, boxes)])
     return tensor_files.open_folder(str(folder))
 

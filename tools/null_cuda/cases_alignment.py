@@ -31,6 +31,7 @@ from tokenmill import recipes
 from tokenmill.alignment import loop, model, session, sft
 from tokenmill.alignment.configs import OfflineConfig, TuningConfig
 from tokenmill.alignment.examples import SPLITS, Answer, Example, Kind, open_output
+from tokenmill.alignment.method import Method
 from tokenmill.alignment.planning.fit import choose, setup_of
 from tokenmill.alignment.reinforcement.sampling import SampleRequest
 from tokenmill.alignment.result import TunedWeights
@@ -143,7 +144,7 @@ def _alone(sizes: TransformerConfig, task: Task) -> Iterator[list[session.Sessio
             source.read = lambda name, offset=None, shape=(1, sizes.hidden_size): read(name, offset, shape)
         return source
 
-    def hand_over(_: object, method: loop.Method, *__: object) -> None:
+    def hand_over(_: object, method: Method, *__: object) -> None:
         updater = method.updaters[0]
         collections.deque(TunedWeights(updater.model, updater.held()).merged(), maxlen=0)
 

@@ -27,13 +27,14 @@ from tokenmill.inference.generation.decoding import Prompt
 from tokenmill.inference.generation.sampling import SamplingConfig
 from tokenmill.inference.requests import ScoreRequest
 from tokenmill.inference.stored_weights import load_part
-from tokenmill.models.checkpoint.tensor_files import Box, State, write_index, write_shard
+from tokenmill.models.checkpoint.tensor_files import Box, write_index, write_shard
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Sharding, Task
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import train

@@ -34,6 +34,7 @@ from tokenmill.kernels import (
     ssd,
     swiglu,
 )
+from tokenmill.kernels.attention_masks import document_spans
 from tokenmill.kernels.attention_merge import merge_attention
 from tokenmill.kernels.jit import Value, jit, tl
 from tokenmill.kernels.matmuls import fp8
@@ -97,7 +98,7 @@ class Sizes:
         both_ways(lambda x: rope.apply_rope_triton(x, *tables), query)
         if head_dim > flash.max_head_dim(self.dtype):
             return
-        spans = attention.document_spans(torch.arange(128)[None] // 40)
+        spans = document_spans(torch.arange(128)[None] // 40)
         both_ways(lambda q, k, v: attention.attention_triton(q, k, v, spans), query, key, value)
         options: dict[str, Any] = {"causal": True, "soft_cap": 50.0}
         result = flash.flash_forward(query, key, value, None, **options)

@@ -38,13 +38,14 @@ from tokenmill.inference.speculative import medusa_training
 from tokenmill.kernels.jit import triton_kernels
 from tokenmill.kernels.packed_products import KINDS, pack, product, unpacked
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.huggingface.convert import hf_files, shapes_of
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task, TaskStopped
 from tokenmill.serving import job as serve_job
 from tokenmill.tokens.shards import ShardWriter

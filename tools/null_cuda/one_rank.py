@@ -16,11 +16,11 @@ from tools.null_cuda.device import STUB
 from torch import distributed
 
 from tokenmill.config.values import plain
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel import collectives, expert_parallel
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.training.loader import Batch
 
 __all__ = ["load_experts_evenly", "loader", "source", "world_of"]

@@ -62,7 +62,7 @@ from tokenmill.executors.references.adapter_names import TUNING_NAME
 from tokenmill.kernels.packed_products import pack, unpacked
 from tokenmill.models.carried import list_optional_parts
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.huggingface.convert import (
     MULTIMODAL_KEY,
     assemble_parameters,
@@ -81,7 +81,7 @@ from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.tuning import Tuning
 from tokenmill.models.whole.encoders import with_encoders
 from tokenmill.parallel.collectives import alone
-from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY, State
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.chat.defaults import PromptDefaults

@@ -46,7 +46,7 @@ from tokenmill.models.layers.named import layer_code
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.curves.logged_steps import write_diverged_steps
 from tokenmill.parallel.collectives import gather_objects
-from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY, list_steps, step_folder
 from tokenmill.run_folder.history import KEPT_FOLDER, RESULT_FOLDER
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.chat.messages import Chat
@@ -94,7 +94,7 @@ def train(config: TuningConfig, session: Session, method: Method) -> None:
         # Publish the models that were kept along the way, and the reports and metrics.
         if task.rank == 0:
             root = storage.join(task.progress_url, KEPT_FOLDER)
-            saved_steps = tensor_files.list_steps(root)  # a branched run lacks the steps before the branch
+            saved_steps = list_steps(root)  # a branched run lacks the steps before the branch
             kept_steps = [kept for kept in config.list_kept_steps(last_step) if kept in saved_steps]
             adopt_kept(task, root, kept_steps)
         if task.rank == 0 and isinstance(method, Offline):
@@ -169,7 +169,7 @@ def _keep_model(session: Session, method: Method, step: int, saver: Saver) -> No
     """
     task = session.task
     updater = method.updaters[0]
-    folder = tensor_files.step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
+    folder = step_folder(storage.join(task.progress_url, KEPT_FOLDER), step)
     with (
         task.doing("keeping", f"the model of step {step}"),
         saver.watch.status.timing("checkpoints"),

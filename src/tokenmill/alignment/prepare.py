@@ -40,7 +40,7 @@ from tokenmill.alignment.preparing.templates import (
 )
 from tokenmill.alignment.preparing.truncation import describe_truncation
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import InputError
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.jobs.job import Shard, Task

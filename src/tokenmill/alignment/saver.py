@@ -16,9 +16,9 @@ from tokenmill.alignment.session import Session
 from tokenmill.alignment.task_metrics.measuring import TaskMetrics
 from tokenmill.alignment.verdict.assessor import Assessed, Assessor
 from tokenmill.errors import ConfigError, IdentityError
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.tuning import Fingerprint
-from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER
+from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.run_folder.starts import TrainingStart, record_start
 from tokenmill.training.checkpointing.branch import check_optimizer_kind, check_steps_left
 from tokenmill.training.checkpointing.checkpointer import Checkpointer, RunIdentity, SavePolicy

@@ -38,7 +38,7 @@ from tokenmill.models.whole.rounded_buffers import check_stored_buffers
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
-from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, State
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, NEW_TOKENS_KEY, State
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.tokens.chat.begun import asks_for_date, with_run_date
 from tokenmill.tokens.files import load_tokenizer
@@ -188,10 +188,10 @@ class Session:
     def _has_saved_mamba_output(self) -> bool:
         """Return whether the job has saved adapters on Mamba-2's output, as earlier releases did."""
         urls = [file.url for file in storage.list_files(self.task.progress_url)]
-        if not any(url.endswith(f"/{tensor_files.INDEX_NAME}") for url in urls):
+        if not any(url.endswith(f"/{INDEX_NAME}") for url in urls):
             resumed = open_resumed(self.task)
             urls = [resumed.url] if resumed else []
-        indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{tensor_files.INDEX_NAME}"))
+        indices = (storage.read_bytes(url) for url in urls if url.endswith(f"/{INDEX_NAME}"))
         # The text is searched and not parsed, since the restore deals with a damaged index.
         return any(b".mamba.output.lora_" in index for index in indices)
 

@@ -23,13 +23,14 @@ from tokenmill.alignment.lora_experts import (
 )
 from tokenmill.alignment.lora_targets import is_adapted
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.parameters import fill_buffers, placements, set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
 from tokenmill.parallel.layout import Layout, Placement
 from tokenmill.parallel.parts import Shape, divide
 from tokenmill.parallel.sharded_weights import ShardGroups, gathered_in_turn, shard_parameters
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State
 from tokenmill.training.checkpointing.saving import local_buffers
 from tokenmill.training.checkpointing.tokenizer_files import write_tokenizer_files
 from tokenmill.training.mtp_options import MTP_WEIGHT
@@ -241,7 +242,7 @@ def write_weights(
     """
     # The index is removed first and written last, so an interrupted write leaves no valid checkpoint.
     if everyone.rank == 0:
-        storage.remove(storage.join(folder, tensor_files.INDEX_NAME))
+        storage.remove(storage.join(folder, INDEX_NAME))
     barrier(everyone)
     local_shards = [
         tensor_files.write_shard(folder, number * everyone.size + everyone.rank, part)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypedDict, TypeVar
 
 from tokenmill.config import yaml_values
-from tokenmill.config.values import check_range
+from tokenmill.config.values import build, check_range, unknown
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.trust import trust_scope
 from tokenmill.executors.main_module import without_main_module
@@ -79,7 +79,7 @@ def check_keywords(given: Collection[str], keywords: type[Any], where: str) -> N
     """Raise ConfigError if a name in ``given`` is not a key of the ``TypedDict`` class ``keywords``."""
     for name in given:
         if name not in keywords.__annotations__:
-            raise yaml_values.unknown("option", name, keywords.__annotations__, where)
+            raise unknown("option", name, keywords.__annotations__, where)
 
 
 def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
@@ -104,7 +104,7 @@ def build_options(cls: type[T], given: Mapping[str, Any], where: str) -> T:
         values[item.name] = [value] if is_list and isinstance(value, str) else value
         if isinstance(value, int | float):
             check_range({item.name: value}, at_least=flag.min, at_most=flag.max)
-    return yaml_values.build(cls, values, where)
+    return build(cls, values, where)
 
 
 def _to_plain_value(value: Any) -> Any:

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
 from tokenmill.config.differences import find_differences
+from tokenmill.config.values import load_entry
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.executors.planning.estimate import continuation_of
 from tokenmill.run_folder.files.paths import is_job, is_run
@@ -152,6 +152,6 @@ def find_continued_step(job: Job, url: str, sources: Mapping[str, Source]) -> in
     Returns 0 if there is no such checkpoint, or if the job's entry cannot continue one.
     """
     with contextlib.suppress(ConfigError, FormatError):  # the job reports what it cannot read
-        find_step = continuation_of(yaml_values.load_entry(job.entry)[0])
+        find_step = continuation_of(load_entry(job.entry)[0])
         return find_step(job, url, sources) if find_step else 0
     return 0

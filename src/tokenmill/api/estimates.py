@@ -18,6 +18,7 @@ from tokenmill import recipes, storage
 from tokenmill.api.hardware import choose_hardware, with_run_hardware
 from tokenmill.api.options import print_warning
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, load_entry
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.evaluation.grading.sandbox_warnings import check_sandboxes
 from tokenmill.executors.adapter import ExecutorAdapter
@@ -97,11 +98,11 @@ def estimate_jobs(
     origins = _find_origins(recipe, _find_settled_jobs(nodes, _complete(nodes)))
     by_job = {}
     for job in recipe.jobs:
-        function, cls = yaml_values.load_entry(job.entry)
+        function, cls = load_entry(job.entry)
         if job.name in skipped or not is_planned(function):
             continue
         request = functools.partial(_request, recipe, job, hardware, origins)
-        if estimate := estimate_job(function, yaml_values.build(cls, job.config, job.name), request):
+        if estimate := estimate_job(function, build(cls, job.config, job.name), request):
             warning = choose_hardware(recipe, job, hardware).warning if estimate.hardware else ""
             by_job[job.name] = replace(estimate, hardware_warning=warning)
     return by_job
@@ -217,7 +218,7 @@ def fit_recipe(
     estimated_names = {
         job.name
         for job in recipe.jobs
-        if job.resources.mean_gpus and is_before_queue(yaml_values.load_entry(job.entry)[0])
+        if job.resources.mean_gpus and is_before_queue(load_entry(job.entry)[0])
     }
     if not estimated_names:
         return recipe, refused
@@ -271,10 +272,10 @@ def _check_jobs(
                 warn(f"{job.name}: {warning}")
     refused: dict[str, JobEstimate] = {}
     for job in recipe.jobs:
-        function, cls = yaml_values.load_entry(job.entry)
+        function, cls = load_entry(job.entry)
         if job.name in complete:
             continue
-        config = yaml_values.build(cls, job.config, job.name)
+        config = build(cls, job.config, job.name)
         for warning in check_sandboxes(config, f"jobs.{job.name}.config"):
             warn(f"{job.name}: {warning}")
         if not is_planned(function):

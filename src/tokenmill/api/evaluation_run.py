@@ -23,7 +23,8 @@ from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.stored_answer_options import check_without_models, name_answers
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import print_origin
-from tokenmill.config.yaml_values import Override, Place, Values, parse_overrides, parse_yaml, unknown
+from tokenmill.config.values import Place, unknown
+from tokenmill.config.yaml_values import Override, Values, parse_overrides, parse_yaml
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.machine_gpus import visible_gpus
 from tokenmill.executors.references.checkpoint_names import ALL, expand_all, open_history, parse_step_name

@@ -20,8 +20,8 @@ import typer
 from tokenmill import storage
 from tokenmill.api.options import Output
 from tokenmill.api.used_weights import print_origin
-from tokenmill.config import yaml_values
 from tokenmill.config.allowed_code import allow_imports
+from tokenmill.config.values import build, unknown
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
@@ -217,7 +217,7 @@ def _choose_writer(request: _Request, output: Output) -> _Writer:
         return lambda folder, _: _copy_adapter(request, folder)
     values = {"format": request.kind, "dtype": request.dtype, "gguf_card": request.is_upload}
     values |= {"exact_tokenizer": True, **_inherit_context_options(request.model)}
-    options = yaml_values.build(ModelExportConfig, values, "tokenmill export")
+    options = build(ModelExportConfig, values, "tokenmill export")
     check_format(options, "--")
     if request.dtype in K_QUANTS:
         find_quantizer(request.dtype, "--")
@@ -337,7 +337,7 @@ def _check_target(url: str, kind: str, *, is_file: bool, public: bool) -> None:
     Whether a repository on the Hub is empty is checked later, by ``_upload``.
     """
     if kind not in _FORMATS:
-        raise yaml_values.unknown("format", kind, _FORMATS, "--format")
+        raise unknown("format", kind, _FORMATS, "--format")
     if is_file and kind != "gguf":
         raise ConfigError(
             "the output is named like a GGUF file, but the format is not gguf",

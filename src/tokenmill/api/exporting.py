@@ -12,7 +12,7 @@ from tokenmill.api.objects.arguments import store_model, store_tokenizer
 from tokenmill.api.objects.models import is_model
 from tokenmill.api.objects.store import open_store
 from tokenmill.api.options import output_of_function
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError
 
 _WHERE = "tokenmill.export"
@@ -60,6 +60,6 @@ def export(model: Any, output: PathLike, *, quiet: bool = False, **options: Unpa
     with called_from_python(_WHERE), open_store() as store:
         tokenizer = options.get("tokenizer")
         values["tokenizer"] = "" if is_model(model) else store_tokenizer(tokenizer, store)
-        export_options = yaml_values.build(ExportOptions, values, _WHERE)
+        export_options = build(ExportOptions, values, _WHERE)
         model_location = store_model(model, "model", store, tokenizer)
         return export_to(folder, model_location, export_options, output_of_function(quiet=quiet))

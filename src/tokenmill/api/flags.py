@@ -14,6 +14,7 @@ from typing import Any
 from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, make_executor, read_header_nodes, site_of
 from tokenmill.base import system
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.config.differences import flatten
 from tokenmill.errors import ConfigError
@@ -188,7 +189,7 @@ def print_flag_values(
         print(f"flags set: {'; '.join(parts)}", file=sys.stderr)
 
 
-def _list_replaced(override: yaml_values.Override) -> list[yaml_values.Path]:
+def _list_replaced(override: yaml_values.Override) -> list[config_values.Path]:
     """Return the keys whose earlier values an override replaces."""
     if override.is_merge:
         return [keys for keys, _ in flatten(override.value, override.path)]

@@ -17,7 +17,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.base.code_digests import MAIN
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.frozen.pickles import Digester, UsedCode, hash_bytes
 from tokenmill.mapping.batches import MapConfig
@@ -38,7 +38,7 @@ def find_last_map(run_dir: str) -> MapConfig | None:
         return None
     record = read_run(run_dir)
     try:
-        return yaml_values.build(MapConfig, record["recipe"]["jobs"][-1]["config"], run_dir)
+        return build(MapConfig, record["recipe"]["jobs"][-1]["config"], run_dir)
     except ConfigError:
         got = f"the recipe {record['name']}"
         fix = "use a separate run folder for the map"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.base.environment import variable
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import InputChangedError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.references.edits import EditOptions
@@ -70,7 +70,7 @@ class ServerComparison:
             confirm_run(self._run_dir)
 
         job = self._find_job(name)
-        config = yaml_values.build(EndpointConfig, job.config["endpoint"], f"jobs.{name}.config.endpoint")
+        config = build(EndpointConfig, job.config["endpoint"], f"jobs.{name}.config.endpoint")
         current = self._ask_server(config)
         if current and recorded and current.is_same_as(recorded):
             return

@@ -20,7 +20,7 @@ from tokenmill import storage
 from tokenmill.api.placement import PlacementOptions, load_placed_site, read_placement, site_of
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
 from tokenmill.base.environment import variable
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, JobError, TokenmillError
 from tokenmill.executors.control.driver_lock import TakenOverError
 from tokenmill.executors.launch import Executor
@@ -92,7 +92,7 @@ def load_notify_options(run_dir: str, telling: NotifyOptions) -> NotifyOptions:
     """Return the run's saved notification options, overridden by those in ``telling``."""
     if not storage.exists(_url(run_dir)):
         return telling
-    saved = yaml_values.build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
+    saved = build(NotifyOptions, storage.read_json(_url(run_dir)), _url(run_dir))
     return NotifyOptions(
         prometheus=telling.prometheus or saved.prometheus, notify=telling.notify or saved.notify
     )

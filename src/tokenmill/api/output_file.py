@@ -14,7 +14,7 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.api.documents import find_pieces, read_pieces
 from tokenmill.base.system import count_cores
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.data.batches import cut_batches
 from tokenmill.data.document import is_documents_file, to_line
 from tokenmill.data.flat_tables.shards import TableShard
@@ -170,7 +170,7 @@ def _read_input_columns(run_dir: str) -> list[str]:
         reader = folder.job.config.get("reader")
         if not isinstance(reader, Mapping) or "writer" not in folder.job.config:
             continue
-        config = yaml_values.build(ReaderConfig, reader, f"job {folder.job.name}")
+        config = build(ReaderConfig, reader, f"job {folder.job.name}")
         pieces = folder.list_planned_pieces(config.input or next(iter(folder.job.inputs)))
         tables = (piece for piece in pieces if has_rows(piece.name) and not is_description(piece.name))
         if table := next(tables, None):

@@ -24,8 +24,8 @@ from tokenmill.api.arguments import DRY_RUN
 from tokenmill.api.options import print_warning
 from tokenmill.backends.processes import ProcessesExecutor
 from tokenmill.base import system
-from tokenmill.config import yaml_values
 from tokenmill.config.custom import import_custom
+from tokenmill.config.values import build, unknown
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.capabilities import AllocatedNode
@@ -224,7 +224,7 @@ def executor_class(name: str) -> Any:
     if "." in name:
         return import_custom(name, "class", "--executor")
     if name not in _EXECUTORS:
-        raise yaml_values.unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
+        raise unknown("executor", name, [*_EXECUTORS, DRY_RUN], "--executor")
     return pkgutil.resolve_name(_EXECUTORS[name])
 
 
@@ -522,11 +522,7 @@ def _sbatch_options_url(run_dir: str) -> str:
 
 def _read_sbatch_options(run_dir: str) -> dict[str, Any]:
     url = _sbatch_options_url(run_dir)
-    return (
-        yaml_values.build(SbatchOptions, storage.read_json(url), url).sbatch_options
-        if storage.exists(url)
-        else {}
-    )
+    return build(SbatchOptions, storage.read_json(url), url).sbatch_options if storage.exists(url) else {}
 
 
 def _save_sbatch_options(run_dir: str, placement: PlacementOptions) -> None:
@@ -577,7 +573,7 @@ def read_placement(run_dir: str, placement: PlacementOptions) -> PlacementOption
     if placement.executor and placement.site:
         return replace(placement, **options)
     saved_url = _placement_url(run_dir)
-    saved = yaml_values.build(PlacementOptions, storage.read_json(saved_url), saved_url)
+    saved = build(PlacementOptions, storage.read_json(saved_url), saved_url)
     uses_saved_local_site = saved.site and storage.is_local(saved.site) and not placement.site
     if uses_saved_local_site and not os.access(saved.site, os.R_OK):
         copy = _site_copy(run_dir, saved.site)

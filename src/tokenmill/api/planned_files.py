@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import FixScope, FormatError, InputError, MissingExtraError
 from tokenmill.operations.report_sections.files import format_types
 from tokenmill.operations.tables import print_table
@@ -117,9 +117,7 @@ def _find_column_error(job: Job, files: _Files, survey: InputSurvey) -> InputErr
 
         piece = replace(make_whole_pieces([file])[0], end=min(file.num_bytes, _MAX_CHECKED_BYTES))
         try:
-            next(
-                read_documents([piece], yaml_values.build(ReaderConfig, job.config["reader"], job.name)), None
-            )
+            next(read_documents([piece], build(ReaderConfig, job.config["reader"], job.name)), None)
         except InputError as error:
             error.scope_fix(FixScope(job=job.name))
             return error

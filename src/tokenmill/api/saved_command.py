@@ -16,6 +16,7 @@ from typing import Any
 
 from tokenmill import recipes, storage
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.recipes.draft import is_shipped
@@ -90,7 +91,7 @@ def read_command(run_dir: str) -> SavedCommand:
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
         )
-    return _relocate(yaml_values.build(SavedCommand, storage.read_json(url), url), run_dir)
+    return _relocate(build(SavedCommand, storage.read_json(url), url), run_dir)
 
 
 def read_recipe_values(run_dir: str) -> yaml_values.Values:
@@ -133,7 +134,7 @@ def read_moved_command(run_dir: str) -> SavedCommand | None:
     url = storage.join(run_dir, COMMAND_JSON)
     if not is_run(run_dir) or not storage.exists(url):
         return None
-    saved = yaml_values.build(SavedCommand, storage.read_json(url), url)
+    saved = build(SavedCommand, storage.read_json(url), url)
     moved = _relocate(saved, run_dir)
     return moved if moved != saved else None
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from tokenmill.api.flags import print_note
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of, uses_sbatch
 from tokenmill.api.script_variables import list_changed_variables, refuse_other_variables
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.modules import UserModules
@@ -64,7 +64,7 @@ def choose_repetition(
     last_job = _find_last_job(run_dir)
     if last_job is None:
         return 0
-    earlier = yaml_values.build(ScriptConfig, last_job.job.config, last_job.url)
+    earlier = build(ScriptConfig, last_job.job.config, last_job.url)
     # A different command always gets a new job, even if it ran here before: the commands in between may have
     # overwritten its output.
     if replace(earlier, repetition=0) != values:

@@ -27,7 +27,7 @@ from tokenmill.api.script_changes import JOB, RerunOptions, choose_repetition
 from tokenmill.api.script_variables import record_variables
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
-from tokenmill.config.values import plain
+from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError
 from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
@@ -140,7 +140,7 @@ def _follow_last_job(
     since without them the script could start from scratch and overwrite its checkpoint.
     """
     last = folders_of(run_dir)[JOB] if is_run(run_dir) else None
-    earlier = yaml_values.build(ScriptConfig, last.job.config, last.url) if last else config
+    earlier = build(ScriptConfig, last.job.config, last.url) if last else config
     with_earlier_options = config
     if not (config.on_restart or drops_on_restart):
         with_earlier_options = replace(config, on_restart=earlier.on_restart, checkpoint=earlier.checkpoint)

@@ -21,7 +21,7 @@ import shlex
 from collections.abc import Collection
 
 from tokenmill.backends.slurm.commands.unattended import report_obstacles
-from tokenmill.config.yaml_values import unknown
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.launch import Executor

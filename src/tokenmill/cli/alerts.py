@@ -11,9 +11,10 @@ import typer
 
 from tokenmill import storage
 from tokenmill.api.notifications import Warnings, load_saved_site, open_saved_outboxes
+from tokenmill.api.options import Output
 from tokenmill.api.placement import redactor_of
 from tokenmill.backends.slurm.commands.unattended import check_queue
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.operations.alerts.log import EventLog, event_line
 from tokenmill.operations.alerts.relay import Relay, warning_on_error

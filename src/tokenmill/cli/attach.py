@@ -14,8 +14,9 @@ from typing import Annotated, Any
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.backends.queues import on_route, queue_access
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.queue import Queue
 from tokenmill.errors import InputError
 from tokenmill.operations.attach import (

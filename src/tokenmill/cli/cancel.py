@@ -7,12 +7,9 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import (
-    Output,
-    RunArgument,
-    command,
-)
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.queue import observing_executor
 from tokenmill.operations.cancel import cancel as cancel_run
 from tokenmill.operations.cancel import cancel_shard

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.cli.generate import (
     ModelArgument,

@@ -13,8 +13,9 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.backends.queues import recipe_status
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.operations.job_labels import state_label
 from tokenmill.run_folder.files.checkpoint_index import known_steps, step_folder

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import recipes
-from tokenmill.api.options import print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.base.extras import optional
 from tokenmill.base.jit import ahead
 from tokenmill.base.jit.cache import own_folders
 from tokenmill.base.jit.compiling import on_first_compile
-from tokenmill.cli.command import Output, app, command
+from tokenmill.cli.command import app, command
 from tokenmill.errors import ConfigError, StorageError
 from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.run_folder.reporting import units

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.shells import SCRIPTS, format_candidates, split_line
 from tokenmill.config.values import unknown
 

@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.writing import convert_config, format_recipe, format_report, summarize

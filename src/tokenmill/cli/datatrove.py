@@ -16,9 +16,9 @@ import typer
 
 from tokenmill.api.driving import KeepOption, RunMode
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, stdout_to_stderr
+from tokenmill.api.options import ControllerOption, DetachOption, DetailsOption, Output, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output, TokenmillCommand, command, refuse_usage
+from tokenmill.cli.command import TokenmillCommand, command, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.resources import ResourceOptions
 from tokenmill.datatrove.executors import DatatroveScript, exchange_executors, name_run_dir

@@ -23,7 +23,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.estimates import build_request
 from tokenmill.api.hardware import find_site_hardware, with_budget_hardware, with_placed_hardware
-from tokenmill.api.options import SetOption
+from tokenmill.api.options import Output, SetOption
 from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.run_notices import warn_of_fabric_settings
@@ -32,7 +32,7 @@ from tokenmill.backends.slurm.cluster.limits import ClusterFacts
 from tokenmill.backends.slurm.commands.clusters import on_cluster
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.backends.slurm.policy.access import with_trial
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.doctor.diagnosis import Diagnosis, diagnose
 from tokenmill.doctor.evidence import read_evidence

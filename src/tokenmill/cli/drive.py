@@ -15,12 +15,12 @@ import typer
 from tokenmill import recipes
 from tokenmill.api.driving import DriverArguments, drive_run, leave_run
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
-from tokenmill.api.options import ControllerOption
+from tokenmill.api.options import ControllerOption, Output
 from tokenmill.api.placement import PlacementOptions, load_placement, make_executor, site_of, use_frozen_code
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.backends.controllers import check_kind, hand_over, with_standby
 from tokenmill.base.environment import variable
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.errors import IdentityError
 from tokenmill.executors.adapter import ExecutorAdapter
 from tokenmill.executors.control.driver_lock import OutdatedPlanError

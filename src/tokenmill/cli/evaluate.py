@@ -30,12 +30,12 @@ from tokenmill.api.evaluation_results import (
     read_records,
     results_of,
 )
-from tokenmill.api.options import SetOption
-from tokenmill.cli.command import Output, app, command
+from tokenmill.api.options import Output, SetOption
+from tokenmill.cli.command import app, command
 from tokenmill.cli.evaluate_models import evaluate_models
 from tokenmill.cli.parsing.path_values import find_run
-from tokenmill.config.values import Place, T, nearest
-from tokenmill.config.yaml_values import Values, build, override
+from tokenmill.config.values import Place, T, build, nearest
+from tokenmill.config.yaml_values import Values, override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import pairs

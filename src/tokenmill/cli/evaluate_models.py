@@ -15,9 +15,8 @@ from tokenmill.api.evaluation_options import BenchmarkOptions, EvaluationRunOpti
 from tokenmill.api.evaluation_run import default_run_dir, name_models, score_models
 from tokenmill.api.evaluation_table import Evaluation
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.result_files import check_result_file, write_result_file
 from tokenmill.cli.run import serve_torchrun_rank

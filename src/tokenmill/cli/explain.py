@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.queue import observing_executor
 from tokenmill.operations.explain import explain as explain_target
 from tokenmill.operations.explain import explain_run

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from tokenmill.api.export_steps import ExportOptions, export_to
-from tokenmill.api.options import AllowModulesOption
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import AllowModulesOption, Output
+from tokenmill.cli.command import command
 from tokenmill.cli.generate import ModelArgument
 
 

@@ -12,11 +12,12 @@ from tokenmill import storage
 from tokenmill.api.admission import AdmissionOptions, admit_run
 from tokenmill.api.driving import DriverArguments, drive_run
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.run_secrets import with_secrets
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.cli.run import serve_torchrun_rank
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place
 from tokenmill.errors import IdentityError
 from tokenmill.executors.references.finder import FETCH_RUN, InputFinder
 from tokenmill.run_folder.files.paths import is_run

@@ -18,7 +18,8 @@ from typing import Annotated, Any, cast
 import typer
 
 from tokenmill import recipes
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.docstrings import read_declarations, summarize
 from tokenmill.cli.editing.keys import DescribedKey, format_default
 from tokenmill.cli.editing.lookup import (
@@ -31,7 +32,7 @@ from tokenmill.cli.editing.lookup import (
 )
 from tokenmill.cli.editing.schema_builder import SchemaBuilder
 from tokenmill.config.custom import import_custom
-from tokenmill.config.yaml_values import load_entry, nearest
+from tokenmill.config.values import load_entry, nearest
 from tokenmill.data.filters.custom import find_class
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.named_files import is_path
@@ -146,8 +147,7 @@ def _show_class(name: str, kinds: list[str], output: Output) -> None:
 
 def _load_blocks() -> dict[str, tuple[type[Any], Any]]:
     """Return the config class and the class of each block, by its kind."""
-    from tokenmill.data.builtin_blocks import BlockConfig
-    from tokenmill.data.pipeline import BLOCKS
+    from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 
     return {_kind(cls): (cls, BLOCKS[cls]) for cls in typing.get_args(BlockConfig)}
 

@@ -20,9 +20,9 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import recipes, storage
-from tokenmill.api.options import print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.control.trust import confirm_run
 from tokenmill.executors.launch import Executor

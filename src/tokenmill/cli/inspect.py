@@ -15,10 +15,11 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.api.passes.commands import search_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.reading import folders_of
 

@@ -12,8 +12,9 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.backends.queues import queue_access
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.activity import activity_of
 from tokenmill.executors.waiting.submissions import QueueAnswer, submissions_of

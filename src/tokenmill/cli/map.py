@@ -25,6 +25,7 @@ from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import (
     ControllerOption,
     DetachOption,
+    Output,
     SetOption,
     output_of_function,
     print_warning,
@@ -33,7 +34,7 @@ from tokenmill.api.options import (
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.base.environment import variables
 from tokenmill.base.system import count_cores
-from tokenmill.cli.command import Output, TokenmillCommand, command, refuse_usage
+from tokenmill.cli.command import TokenmillCommand, command, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine, find_other_names, suggest
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.cli.smoke_options import CommandSmokeOptions

@@ -13,9 +13,10 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, load_placement, make_idle_executor, site_of
 from tokenmill.backends.queues import on_route, queue_access
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.adapter import ExecutorAdapter

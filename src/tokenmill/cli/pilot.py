@@ -14,10 +14,10 @@ from tokenmill import storage
 from tokenmill.api.admission import AdmissionOptions, admit_run
 from tokenmill.api.driving import DriverArguments, drive_run
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor, site_of
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.base.jit.ahead import compile_ahead
-from tokenmill.cli.command import Output
 from tokenmill.errors import ConfigError
 from tokenmill.executors.kernel_needs import list_kernel_needs
 from tokenmill.operations.planning.pilot import measure, pilot_recipe

@@ -23,10 +23,10 @@ from tokenmill.api.estimates import (
 )
 from tokenmill.api.flags import print_flag_values
 from tokenmill.api.hardware import with_budget_hardware, with_placed_hardware
-from tokenmill.api.options import SetOption, print_warning, stdout_to_stderr
+from tokenmill.api.options import Output, SetOption, print_warning, stdout_to_stderr
 from tokenmill.api.placement import PlacementOptions, make_executor
 from tokenmill.api.plan_view import PlanView, load_for_plan, show_plan
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SweepOption
+from tokenmill.cli.command import RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.cli.simulation import SimulationOptions, show_simulation
 from tokenmill.config.yaml_values import parse_overrides

@@ -10,7 +10,8 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.cli.recipe_text import (
     STAGES,

@@ -5,10 +5,11 @@ import shlex
 import time
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.repetition.changed_trainings import describe_changed_trainings
 from tokenmill.api.saved_command import read_command
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.frozen.software import MAIN_PACKAGES, locate_archive, read_task_packages

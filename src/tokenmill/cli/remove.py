@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tokenmill import storage
-from tokenmill.api.options import print_warning
+from tokenmill.api.options import Output, print_warning
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.api.removal.entries import RemovalEntries
 from tokenmill.api.removal.readers import accept_trainings
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import ConfigError
 from tokenmill.operations.tables import print_table

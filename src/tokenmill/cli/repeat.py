@@ -12,10 +12,11 @@ import typer
 from tokenmill import storage
 from tokenmill.api.driving import RecipeRun, RunMode, releasing, start_run
 from tokenmill.api.notifications import NotifyOptions
+from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, find_user_modules, make_executor, site_of
 from tokenmill.api.repetition.changed_trainings import describe_changed_trainings, refuse_changed_jobs
 from tokenmill.api.repetition.options import SavedRepeat, recall_options, save_options
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.run import serve_torchrun_rank
 from tokenmill.config.yaml_values import parse_overrides
 from tokenmill.errors import InputError, StorageError

@@ -5,9 +5,10 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.runs import Run
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.result_files import check_result_file, format_rows, write_result_file
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.operations import report as reports

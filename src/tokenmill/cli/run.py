@@ -12,11 +12,11 @@ from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import has_filled_ranks, print_flag_values, print_note
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import SetOption
+from tokenmill.api.options import Output, SetOption
 from tokenmill.api.placement import PlacementOptions
 from tokenmill.backends.processes import ProcessesExecutor, importing_torch_ahead
 from tokenmill.backends.torchrun import serve_if_rank
-from tokenmill.cli.command import Output, RecipeArgument, RunOption, SweepOption
+from tokenmill.cli.command import RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError

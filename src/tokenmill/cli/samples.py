@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import typer
 
-from tokenmill.api.options import AllowModulesOption
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.api.options import AllowModulesOption, Output
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.cli.tokens import load_named_tokenizer
 from tokenmill.config.allowed_code import allow_imports
 from tokenmill.errors import ConfigError

@@ -4,7 +4,8 @@ from typing import Annotated
 
 import typer
 
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.schemas import find_schema, format_schema_line
 
 

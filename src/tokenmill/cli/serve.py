@@ -19,8 +19,9 @@ import typer
 
 from tokenmill import storage
 from tokenmill.api.model_options import ModelLoadOptions
+from tokenmill.api.options import Output
 from tokenmill.api.used_weights import print_origin
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.cli.generate import ModelArgument, NoTrainedPromptOption, TemplateOption, importing_engine
 from tokenmill.cli.resources import NO_RESOURCES, ResourceOptions, with_resources
 from tokenmill.cli.serve_job import JobOptions, arguments_of, submit, uses_gpus

@@ -15,12 +15,11 @@ import typer
 
 from tokenmill import recipes, storage
 from tokenmill.api.admission import AdmissionOptions, admit_run
-from tokenmill.api.options import SetOption
+from tokenmill.api.options import Output, SetOption
 from tokenmill.api.placement import PlacementOptions, SbatchOptions, make_executor, save_placement
 from tokenmill.api.plan_view import show_plan
 from tokenmill.api.run_secrets import with_secrets
 from tokenmill.backends.queues import recipe_status
-from tokenmill.cli.command import Output
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError, JobError
 from tokenmill.executors.control.driver import run_recipe

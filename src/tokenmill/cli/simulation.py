@@ -12,8 +12,9 @@ from typing import Annotated
 import typer
 
 from tokenmill import recipes, storage
-from tokenmill.cli.command import Output
+from tokenmill.api.options import Output
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, plain, unknown
 from tokenmill.executors.demands import JobSize
 from tokenmill.operations.simulation.scenario import Scenario
 from tokenmill.recipes.loading import load_for_estimate
@@ -70,7 +71,7 @@ def load_scenario(name: str, overrides: Sequence[str]) -> Scenario:
     """
     values = yaml_values.load_yaml(recipes.find("scenario", name, "configs/simulation"))
     values = yaml_values.override(values, overrides)
-    return yaml_values.build(Scenario, values.mapping, values.place)
+    return build(Scenario, values.mapping, values.place)
 
 
 def show_simulation(
@@ -98,7 +99,7 @@ def show_simulation(
     for name in scenario.jobs:
         job_names = [job.name for job in loaded_recipe.jobs]
         if name not in job_names:
-            raise yaml_values.unknown("job", name, job_names, f"scenario {rehearsal.simulate}: jobs")
+            raise unknown("job", name, job_names, f"scenario {rehearsal.simulate}: jobs")
 
     # Size the jobs. Sizes that a pilot run has measured replace the expected ones.
     sizes = expected_sizes(loaded_recipe, storage.absolute(run_dir)) | dict(measured or {})
@@ -121,7 +122,7 @@ def show_simulation(
         storage.write_atomic(storage.absolute(rehearsal.page), page.encode())
     value = {
         "recipe": loaded_recipe.name,
-        "scenario": yaml_values.plain(scenario),
+        "scenario": plain(scenario),
         "variants": [asdict(variant) for variant in variants],
         "page": rehearsal.page,
     }

@@ -7,8 +7,9 @@ import typer
 import yaml
 
 from tokenmill import recipes, storage
+from tokenmill.api.options import Output
 from tokenmill.backends.slurm.cluster.limits import ClusterFacts
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.cli.editing.schemas import with_schema_line
 from tokenmill.config import values
 from tokenmill.errors import ConfigError

@@ -13,8 +13,9 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill import storage
+from tokenmill.api.options import Output
 from tokenmill.api.prometheus import PrometheusOption, write_metrics
-from tokenmill.cli.command import Output, command
+from tokenmill.cli.command import command
 from tokenmill.cli.parsing.path_values import find_default_runs
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.operations.billing.bill import make_bill

@@ -17,11 +17,18 @@ import typer
 from tokenmill import storage
 from tokenmill.api.driving import KeepOption, NewInputsOption, RecipeRun, RunMode
 from tokenmill.api.notifications import NotifyOptions
-from tokenmill.api.options import ControllerOption, DetachOption, SetOption, output_of_function, print_warning
+from tokenmill.api.options import (
+    ControllerOption,
+    DetachOption,
+    Output,
+    SetOption,
+    output_of_function,
+    print_warning,
+)
 from tokenmill.api.placement import PlacementOptions, uses_sbatch
 from tokenmill.api.script_changes import JOB, RerunOptions
 from tokenmill.api.submitting import load_script, name_run, start_script
-from tokenmill.cli.command import Output, command, print_json_error, refuse_usage
+from tokenmill.cli.command import command, print_json_error, refuse_usage
 from tokenmill.cli.parsing.words import CommandLine
 from tokenmill.cli.recipe_flags import RecipeCommand, current_line
 from tokenmill.cli.run import serve_torchrun_rank

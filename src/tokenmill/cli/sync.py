@@ -6,10 +6,10 @@ from typing import Annotated, Any
 import typer
 
 from tokenmill.api.evaluation_results import port_files, read_result
-from tokenmill.api.options import stdout_to_stderr
+from tokenmill.api.options import Output, stdout_to_stderr
 from tokenmill.api.placement import redactor_of
 from tokenmill.api.runs import Run
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.config import yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.analysis.tracking import record_of_results

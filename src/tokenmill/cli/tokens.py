@@ -8,7 +8,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.alignment.examples import Example, marked_texts, read_file
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.model_names import open_hub_model, path_or_hub
 from tokenmill.run_folder.files.paths import is_run

@@ -5,10 +5,11 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.api.passes.commands import summarize_training
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 
 
 @dataclass(frozen=True, kw_only=True)

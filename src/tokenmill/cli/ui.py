@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from tokenmill import storage
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.parsing.path_values import find_default_runs
 from tokenmill.config.values import missing_package
 from tokenmill.errors import InputError

@@ -4,10 +4,11 @@ from typing import Annotated
 
 import typer
 
+from tokenmill.api.options import Output
 from tokenmill.api.passes.commands import verify_run
 from tokenmill.api.passes.runner import PassOptions, PassPlace
 from tokenmill.api.placement import PlacementOptions
-from tokenmill.cli.command import Output, RunArgument, command
+from tokenmill.cli.command import RunArgument, command
 from tokenmill.operations.verify import Damage
 from tokenmill.run_folder.reporting import units
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from tokenmill.data.batches import Batch
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.removal_rules.rules import Rules
 from tokenmill.data.text.prose import CONTENT_KINDS, KINDS_KEY
 from tokenmill.run_folder.jobs.job import Task

@@ -26,9 +26,10 @@ from tokenmill.data.document import EXTENSION as DOCUMENTS_EXTENSION
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block
 from tokenmill.data.filters.custom import CustomBlock, block_of
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.guard import DocumentGuard
-from tokenmill.data.readers import Account, ReaderConfig, read_batches, read_lazily
+from tokenmill.data.readers import ReaderConfig, read_batches, read_lazily
 from tokenmill.data.removal_rules.later_jobs import read_run_rules
 from tokenmill.data.task_reading import account_of, keep_rows, report_reading
 from tokenmill.data.writers import PortWriter, WriterConfig

@@ -6,9 +6,10 @@ files show whether a missing cell is just a null, or whether a whole file lacks 
 
 from dataclasses import replace
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.conditions.columns import RowColumns
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder

@@ -25,6 +25,7 @@ from tokenmill.data.batches import cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field, list_file_indices
+from tokenmill.data.formats.account import Account
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import (
     choose_heldout,
@@ -33,7 +34,7 @@ from tokenmill.data.heldout import (
     without_heldout_copies,
 )
 from tokenmill.data.loss_spans import label_mask
-from tokenmill.data.readers import Account, ReaderConfig, read_lazily
+from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
 from tokenmill.data.task_reading import account_of, report_reading

@@ -22,9 +22,8 @@ from tokenmill.kernels.attention import (
     attention_backward,
     attention_reference,
     attention_with_lse,
-    document_spans,
 )
-from tokenmill.kernels.attention_masks import Spans, packed_sequences
+from tokenmill.kernels.attention_masks import Spans, document_spans, packed_sequences
 from tokenmill.kernels.convolution import causal_convolution, causal_convolution_reference
 from tokenmill.kernels.jit import use_triton
 from tokenmill.kernels.libraries.checks import LibraryCheck, measure_deviation

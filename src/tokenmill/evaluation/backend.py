@@ -29,11 +29,12 @@ from tokenmill.inference.endpoint import Endpoint
 from tokenmill.inference.endpoint.served_model import watch_served_model
 from tokenmill.inference.engine import Engine, check_buffers, load_engine, resolve_engine
 from tokenmill.inference.trained_prompt import PromptChoice, read_job_defaults
-from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.parallel.collectives import World, all_reduce, gather_objects
 from tokenmill.parallel.devices import threads
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.begun import with_run_date
 from tokenmill.tokens.chat.defaults import PromptDefaults

@@ -32,7 +32,7 @@ from tokenmill.evaluation.step_results import StepResults
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest
 from tokenmill.inference.engine import task_engine
-from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, list_steps, step_folder
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece, Shard, Sharding, Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -149,7 +149,7 @@ def _list_checkpoints(name: str, task: Task) -> dict[int, str]:
     ``name`` is a folder of checkpoints, or the name of a training job of this run.
     """
     if "/" in name:
-        return {step: tensor_files.step_folder(name, step) for step in tensor_files.list_steps(name)}
+        return {step: step_folder(name, step) for step in list_steps(name)}
     history = TrainingHistory(folders_of(task.run_url, name)[name])
     return {saved.step: saved.url for saved in history.own_checkpoints if saved.has_state}
 
@@ -179,7 +179,7 @@ def _evaluate(config: EvaluateConfig, task: Task, results: StepResults, folder: 
     try:
         header, records = evaluate_shard(config, _checkpoint_task(task, folder, step))
     except (TokenmillError, OSError):
-        if storage.exists(storage.join(folder, tensor_files.INDEX_NAME)):
+        if storage.exists(storage.join(folder, INDEX_NAME)):
             raise
         task.warn(f"the checkpoint of step {step} was removed before it was evaluated")
         task.counters.add("missed_steps")

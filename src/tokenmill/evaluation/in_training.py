@@ -29,11 +29,11 @@ from tokenmill.executors.planning.estimate import checker, continues, estimator
 from tokenmill.inference.engine import Engine, check_engine
 from tokenmill.inference.gpu.first_step import EngineCheck
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, turned_off
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import fill_buffers
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel.collectives import alone, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.reporting.telemetry import Number

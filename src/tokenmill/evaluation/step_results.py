@@ -17,7 +17,7 @@ from tokenmill.errors import InputError
 from tokenmill.evaluation.analysis.tracking import record_of_results, scores_of
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import report, summarise
-from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import step_folder
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
@@ -97,4 +97,4 @@ class StepResults:
 
 def _name(step: int) -> str:
     """Return a step's name, such as ``step-000500``, which is also that of its checkpoint folder."""
-    return tensor_files.step_folder("", step).lstrip("/")
+    return step_folder("", step).lstrip("/")

@@ -45,13 +45,14 @@ from tokenmill.kernels.cpu.memory import keep_freed_memory
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.jit import set_triton
 from tokenmill.kernels.packed_products import KINDS
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State, open_pieces
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, open_pieces
 from tokenmill.models.dtypes import dtype_name
 from tokenmill.models.parameters import set_dtype
 from tokenmill.models.transformer import Transformer
 from tokenmill.parallel import devices
 from tokenmill.parallel.collectives import Group, World
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.tokens.tokenizer import Tokenizer
 

@@ -37,7 +37,7 @@ from tokenmill.inference.stored_weights import (
     whole_tensors,
 )
 from tokenmill.kernels.cpu.panel_products import has_panel_kernels
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State, open_folder
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, open_folder
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import CONFIG_NAME, HfModel
@@ -48,7 +48,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.collectives import World
 from tokenmill.parallel.mesh import Mesh
-from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY
+from tokenmill.run_folder.files.checkpoint_index import TUNING_KEY, State
 from tokenmill.storage.model_files import LAYOUTS
 from tokenmill.tokens.files import load_gguf_tokenizer
 from tokenmill.tokens.gguf_tokenizer import tokenizer_files

@@ -19,6 +19,7 @@ from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.lora_factors import add_product, find_factor_names
 from tokenmill.models.mtp_weights import without_mtp
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.working_folder import staging_folder
 from tokenmill.run_folder.history import SavedStep
 from tokenmill.run_folder.holds import read_holds
@@ -39,7 +40,7 @@ def open_base(job: JobFolder) -> Checkpoint:
     """Open the base checkpoint that a fine-tuning job started from."""
     files = input_files(job.sources["checkpoint"], "checkpoint", job.run_url)
     urls = {file.name.rpartition("/")[2]: file.url for file in files}
-    return Checkpoint(urls.pop(tensor_files.INDEX_NAME), urls)
+    return Checkpoint(urls.pop(INDEX_NAME), urls)
 
 
 def require_model(saved: SavedStep, where: str) -> str:
@@ -98,7 +99,7 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
     """
     name = f"{_PREFIX}{tuned.state.step:06d}"
     url = job.at("progress", name)
-    if storage.exists(storage.join(url, tensor_files.INDEX_NAME)):
+    if storage.exists(storage.join(url, INDEX_NAME)):
         return url
     held = {f"{_PREFIX}{step:06d}" for step in read_holds(job.at("progress"))}
     for existing in storage.list_names(job.at("progress")):
@@ -110,7 +111,7 @@ def _merge_adapters(job: JobFolder, tuned: Checkpoint) -> str:
     merged_factors = {factor for matrix in base.names for factor in find_factor_names(matrix, factors) or ()}
     if merged_factors != factors:
         return ""
-    with staging_folder(job.run_url, url, tensor_files.INDEX_NAME) as staged:
+    with staging_folder(job.run_url, url, INDEX_NAME) as staged:
         _write_merged(str(staged), base, tuned)
     return url
 
@@ -130,7 +131,7 @@ def _write_merged(url: str, base: Checkpoint, tuned: Checkpoint) -> None:
         num_bytes += boxes[name].values.nbytes
     shards.append(tensor_files.write_shard(url, len(shards), boxes))
     for name, source in tuned.files.items():
-        if name != tensor_files.INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
+        if name != INDEX_NAME and not name.endswith(".safetensors"):  # the tokenizer
             storage.write_atomic(storage.join(url, name), storage.read_bytes(source))
             shards.append({"file": name, "sha256": tuned.sha256_of(name), "tensors": {}})
     # Leave out the counters, so that the result cannot be mistaken for a checkpoint to resume from.

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import FormatError, InputError, TokenmillError
 from tokenmill.executors.control.trust import confirm_pickles
 from tokenmill.executors.frozen.pickles import DIGEST_BYTES, hash_bytes
@@ -97,7 +97,7 @@ def list_jobs(run_url: str, call: MapConfig, item_digests: bytes) -> list[MapJob
         with skip_if_damaged(folder.url):
             if folder.job.config.get("function_digest") != call.function_digest:
                 continue
-            config = yaml_values.build(MapConfig, folder.job.config, folder.url)
+            config = build(MapConfig, folder.job.config, folder.url)
             indices: Sequence[int] = range(call.num_items)
             if config.digest != call.digest:  # the job has other items, so match them by their keys
                 index_by_key = index_by_key or _index_items(item_digests)
@@ -117,7 +117,7 @@ def read_stored_keys(run_url: str, function_digest: str) -> set[bytes]:
     for folder in list_job_folders(run_url):
         with skip_if_damaged(folder.url):
             if folder.job.config.get("function_digest") == function_digest:
-                config = yaml_values.build(MapConfig, folder.job.config, folder.url)
+                config = build(MapConfig, folder.job.config, folder.url)
                 keys.update(list_keys(read_part(run_url, config, config.num_batches)))
     return keys
 

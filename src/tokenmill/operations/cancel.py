@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from tokenmill import storage
 from tokenmill.backends.queues import on_route, queue_access
-from tokenmill.config.yaml_values import unknown
+from tokenmill.config.values import unknown
 from tokenmill.errors import JobError, StorageError, SubmissionError
 from tokenmill.executors.activity import activity_of
 from tokenmill.executors.capabilities import ReachesQueue

@@ -47,8 +47,9 @@ from tokenmill.run_folder.files.marks import was_restored
 from tokenmill.run_folder.files.paths import has_manifest, is_job
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, FOREIGN, JOB_FILE, Remover
 from tokenmill.run_folder.holds import read_holds
+from tokenmill.run_folder.job_records import FORMAT
 from tokenmill.run_folder.jobs.workload import STAGES_FOLDER
-from tokenmill.run_folder.ledger import FORMAT, JobFolder
+from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.quota.release import references_of
 from tokenmill.run_folder.reading import driver_of, folders_of
 from tokenmill.run_folder.removals import refuse_unfinished

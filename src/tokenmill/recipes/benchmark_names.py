@@ -12,8 +12,8 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tokenmill.config import values, yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config import values
+from tokenmill.config.values import Place, build, load_entry
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -111,9 +111,9 @@ def _with_suite(
     """
     job = draft.jobs[reader]
     place = draft.place.at("jobs", reader)
-    _, config_class = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
+    _, config_class = load_entry(str(job.get("entry")), str(place.at("entry")))
     config_values = job.get("config") or {}
-    config = yaml_values.build(config_class, config_values, place.at("config"))
+    config = build(config_class, config_values, place.at("config"))
     # The evaluation options are either the whole config, or nested in it under `evaluation`.
     options = getattr(config, "evaluation", config)
     is_evaluation = isinstance(options, EvaluateConfig)
@@ -174,7 +174,7 @@ def _with_suite(
         if key != "suite"
     }
     new_values = {**config_values, "evaluation": evaluation_values} if is_nested else evaluation_values
-    new_config = yaml_values.build(config_class, new_values, place.at("config"))
+    new_config = build(config_class, new_values, place.at("config"))
     return {**job, "config": new_values}, getattr(new_config, "evaluation", new_config)
 
 

@@ -20,9 +20,8 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
 from tokenmill.config.user_functions import locate_function, names_function
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, build, nearest, unknown
 from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
@@ -120,7 +119,7 @@ class Benchmarking:
         self._options = options
         self._place = place
         if options.suite and options.suite not in SUITES:
-            error = yaml_values.unknown("suite", options.suite, SUITES, self._where("suite"))
+            error = unknown("suite", options.suite, SUITES, self._where("suite"))
             fix = f"it is a benchmark: {self._option('tasks', options.suite)}"
             raise _with_fix(error, fix) if options.suite in BENCHMARKS else error
         self._suite = SUITES.get(options.suite) or Suite(name="", asks={})
@@ -176,9 +175,7 @@ class Benchmarking:
         harness = list(self._suite.harness)
         for name in options.skip:
             if name not in (*native, *harness):
-                raise yaml_values.unknown(
-                    "benchmark of the suite", name, [*native, *harness], self._where("skip")
-                )
+                raise unknown("benchmark of the suite", name, [*native, *harness], self._where("skip"))
         native = [name for name in native if name not in options.skip]
         harness = [name for name in harness if name not in options.skip]
         for name in options.tasks:
@@ -259,7 +256,7 @@ class Benchmarking:
                 expected=f"a benchmark that `tokenmill evaluate tasks` lists, a file, {expected}",
                 fix=f"write a path as ./{name}"
                 if storage.exists(name)
-                else yaml_values.nearest(bare, {*known, *harness_tasks}),
+                else nearest(bare, {*known, *harness_tasks}),
             )
 
     def added_to(self, jobs: Jobs, inputs: Inputs, *, need_inputs: bool) -> tuple[Jobs, Inputs]:
@@ -322,7 +319,7 @@ class Benchmarking:
 
         def build_config() -> EvaluateConfig:
             values = stored_answer_jobs.hide_answer_columns(self._native_config(), self._answer_columns)
-            return yaml_values.build(EvaluateConfig, values, self._where("tasks"))
+            return build(EvaluateConfig, values, self._where("tasks"))
 
         has_model = not all(model.answers for model in self._options.models.values())
         self._task_kinds = check_task_files(
@@ -741,7 +738,7 @@ class Benchmarking:
     def _tokens_needed(self, recipe: Recipe, name: str, tokenizer: Tokenizer) -> dict[str, int]:
         """Return the context length in tokens that each of tokenmill's native tasks needs, by task name."""
         [job] = [job for job in recipe.jobs if job.name == f"evaluate-{job_name(name)}"]
-        values = yaml_values.build(EvaluateConfig, job.config, job.name)
+        values = build(EvaluateConfig, job.config, job.name)
         items, shots, definitions = (
             make_whole_files(_files(recipe, job.inputs.get(key, ""))) for key in ("items", "shots", "tasks")
         )

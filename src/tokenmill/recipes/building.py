@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.config import values, yaml_values
+from tokenmill.config import values
 from tokenmill.config.allowed_code import allow_imports
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, build, load_entry, plain, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import InputFinder, check_files
 from tokenmill.recipes import given_tokenizer
@@ -77,9 +77,9 @@ def with_added_jobs(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     """
     checked = {}
     for job in recipe.jobs:
-        function, cls = yaml_values.load_entry(job.entry)
+        function, cls = load_entry(job.entry)
         place = draft.place.at("jobs", job.name)
-        built = yaml_values.build(cls, job.config, place)
+        built = build(cls, job.config, place)
         checked[job.name] = _CheckedJob(job=job, config=built, ports=ports_of(function, built), place=place)
     added = {name: _check_job(name, job, draft.place.at("jobs", name)) for name, job in draft.jobs.items()}
     _check_references(checked | added, recipe.inputs)
@@ -121,8 +121,8 @@ def build_job(name: str, mapping: JobValues, place: Place) -> Job:
     internal_keys = {"name", "declared_kind", "branched_from"}
     for key in sorted(internal_keys & mapping.keys()):
         known = {item.name for item in dataclasses.fields(Job)} - internal_keys
-        raise yaml_values.unknown("key", key, known, place.at(key))
-    return yaml_values.build(Job, {**mapping, "name": name}, place)
+        raise unknown("key", key, known, place.at(key))
+    return build(Job, {**mapping, "name": name}, place)
 
 
 def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
@@ -132,12 +132,12 @@ def recipe_of_run(values: Mapping[str, Any], where: str) -> Recipe:
         ConfigError: an entry or a config does not fit the installed version.
     """
     place = Place(where, ("recipe",))
-    recipe = yaml_values.build(Recipe, values, place)
+    recipe = build(Recipe, values, place)
     jobs = []
     for job in recipe.jobs:
         allow_imports(job.allow_modules)
-        function, cls = yaml_values.load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
-        built = yaml_values.build(cls, job.config, place.at("jobs", job.name, "config"))
+        function, cls = load_entry(job.entry, str(place.at("jobs", job.name, "entry")))
+        built = build(cls, job.config, place.at("jobs", job.name, "config"))
         kind = declare_kind(job.entry, job.config, ports_of(function, built))
         jobs.append(replace(job, declared_kind=kind))
     return replace(recipe, jobs=tuple(jobs))
@@ -154,8 +154,8 @@ def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
     for job in recipe.jobs:
         if job.name in finished:
             continue
-        function, cls = yaml_values.load_entry(job.entry)
-        ports = ports_of(function, yaml_values.build(cls, job.config, Place(job.name)))
+        function, cls = load_entry(job.entry)
+        ports = ports_of(function, build(cls, job.config, Place(job.name)))
         if not ports:
             continue
         for package in ports.packages:
@@ -166,9 +166,9 @@ def check_packages(recipe: Recipe, *, finished: Collection[str] = ()) -> None:
 def _check_job(name: str, written: JobValues, place: Place) -> _CheckedJob:
     """Import a job's entry, build its config, and fill in the values that the recipe does not set."""
     job = build_job(name, written, place)
-    function, cls = yaml_values.load_entry(job.entry, str(place.at("entry")))
-    built = _record_written_defaults(yaml_values.build(cls, job.config, place.at("config")), job.config, job)
-    current_config = yaml_values.plain(built)
+    function, cls = load_entry(job.entry, str(place.at("entry")))
+    built = _record_written_defaults(build(cls, job.config, place.at("config")), job.config, job)
+    current_config = plain(built)
     job = replace(job, config=current_config)
     ports = ports_of(function, built)
     job = replace(job, declared_kind=declare_kind(job.entry, current_config, ports))
@@ -212,7 +212,7 @@ def _check_references(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, obje
             parent, _, port = reference.partition(".")
             input_place = place.at("inputs", key)
             if parent not in jobs and reference not in inputs:
-                raise yaml_values.unknown("job or input of the recipe", parent, [*jobs, *inputs], input_place)
+                raise unknown("job or input of the recipe", parent, [*jobs, *inputs], input_place)
             parent_ports = jobs[parent].ports if parent in jobs else None
             if parent_ports is not None:
                 check_port(port, parent_ports.gives, input_place)
@@ -220,10 +220,10 @@ def _check_references(jobs: Mapping[str, _CheckedJob], inputs: Mapping[str, obje
                 _check_listed_source(reference, jobs, input_place)
         for index, other in enumerate(job.after):
             if other not in jobs:
-                raise yaml_values.unknown("job", other, jobs, place.at("after", index))
+                raise unknown("job", other, jobs, place.at("after", index))
         for key, name in (("over", job.sharding.over), ("each", job.sharding.each)):
             if name and name not in job.inputs:
-                raise yaml_values.unknown("input", name, job.inputs, place.at("sharding", key))
+                raise unknown("input", name, job.inputs, place.at("sharding", key))
         if checked.ports is not None:
             names = [name for name in job.inputs if name != RESUME_INPUT or not job.kind.is_training]
             checked.ports.check_inputs(names, place)

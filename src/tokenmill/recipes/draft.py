@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config.yaml_values import Override, Place, parse_overrides
+from tokenmill.config.values import Place
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.jobs.budget import BudgetSplit
 from tokenmill.run_folder.jobs.job import Recipe

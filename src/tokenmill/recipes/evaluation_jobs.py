@@ -11,8 +11,8 @@ import logging
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.config import yaml_values
 from tokenmill.config.user_functions import locate_function, names_function
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
@@ -147,7 +147,7 @@ def _with_task_files(draft: RecipeDraft, job: str, models: list[_GivenModel]) ->
 
     # Check the user's definitions and rows, and choose the columns to read.
     place = draft.place.at("jobs", job, "config")
-    options = yaml_values.build(EvaluateConfig, config, place)
+    options = build(EvaluateConfig, config, place)
     all_files = TaskFiles(
         items=files.items,
         definitions=[*given_paths["tasks"], *files.definitions],
@@ -168,7 +168,7 @@ def _with_task_files(draft: RecipeDraft, job: str, models: list[_GivenModel]) ->
         def spell_option(key: str, value: object) -> str:
             return f"--set jobs.{job}.config.{_OPTION_KEYS.get(key, f'conversations.{key}')}={value}"
 
-        options = yaml_values.build(EvaluateConfig, config, place)
+        options = build(EvaluateConfig, config, place)
         check_task_files(all_files, options, spell_option, finds_calls=reading_config.tool_calls)
         if not options.truncate:
             # The checkpoints of a training run have the same context and tokenizer.

@@ -15,7 +15,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place, Values
+from tokenmill.config.values import Place, unknown
+from tokenmill.config.yaml_values import Values
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
 
@@ -65,10 +66,10 @@ def _read_shipped_job(reference: object, place: Place) -> dict[str, Any]:
         )
     names = _list_shipped_recipes()
     if recipe not in names:
-        raise yaml_values.unknown("shipped recipe", recipe, names, place)
+        raise unknown("shipped recipe", recipe, names, place)
     jobs = _read_shipped_jobs(recipe)
     if job not in jobs:
-        raise yaml_values.unknown(f"job of {recipe}", job, jobs, place)
+        raise unknown(f"job of {recipe}", job, jobs, place)
     return copy.deepcopy(dict(jobs[job]))
 
 

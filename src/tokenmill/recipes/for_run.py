@@ -24,6 +24,7 @@ import tokenmill
 from tokenmill import storage
 from tokenmill.commit import find_commit
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputChangedError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.executors.references.finder import HOME
@@ -126,7 +127,7 @@ def _read_choices(run_url: str) -> RunChoices:
     record = read_record(run_url)
     if record.choices or not is_run(run_url):
         return record.choices or RunChoices()
-    recorded = yaml_values.build(Recipe, read_run(run_url)["recipe"], locate_run_file(run_url))
+    recorded = build(Recipe, read_run(run_url)["recipe"], locate_run_file(run_url))
     is_same_code = all(
         software.release == tokenmill.__version__ and software.commit in ("", _find_loaded_commit())
         for software in record.software[:1]

@@ -22,6 +22,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, load_entry
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.migrations import commands
@@ -206,9 +207,9 @@ def _describe_recorded_values(after: Recipe, paths: Sequence[TreePath], run_url:
             continue
         job = recorded_jobs[path[1]]
         with contextlib.suppress(ConfigError):  # the user may be replacing an entry that is gone
-            _, config_class = yaml_values.load_entry(job["entry"])
+            _, config_class = load_entry(job["entry"])
             # The record omits some defaults, which the built config has.
-            config = dataclasses.asdict(yaml_values.build(config_class, job["config"], path[1]))
+            config = dataclasses.asdict(build(config_class, job["config"], path[1]))
             value = commands.find_value(commands.build_tree(config), path[3:])
             if value is not None and not isinstance(value, dict):
                 key = ".".join(("jobs", find_origin(after, path[1]), *path[2:]))
@@ -289,7 +290,7 @@ def _list_custom_options(job: Job) -> list[str]:
     """Return the options of a job whose defaults are in the user's code, apart from nested configs."""
     if is_built_in(job.entry):
         return []
-    _, config_class = yaml_values.load_entry(job.entry)
+    _, config_class = load_entry(job.entry)
     own_classes = [cls for cls in config_class.__mro__ if not is_built_in(f"{cls.__module__}.")]
     names = [name for cls in own_classes for name in getattr(cls, "__annotations__", ())]
     return [name for name in names if not isinstance(commands.build_tree(job.config.get(name)), dict)]

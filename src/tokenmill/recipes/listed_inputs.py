@@ -16,7 +16,7 @@ import re
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import JobValues, RecipeDraft
 from tokenmill.recipes.run_documents import find_document_keys

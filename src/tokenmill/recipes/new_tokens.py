@@ -13,8 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, build
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.recipes.draft import JobValues, RecipeDraft, paths_of
 from tokenmill.run_folder.jobs.ports import MODEL_INPUTS
@@ -44,7 +43,7 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
         FormatError: the file of tokens is not plain UTF-8 text.
     """
     place = draft.place.at("new_tokens")
-    section = yaml_values.build(NewTokensConfig, draft.new_tokens or {}, place)
+    section = build(NewTokensConfig, draft.new_tokens or {}, place)
     file_tokens = []
     if path := section.tokens_path:
         # Without inputs, as in a simulation, a placeholder token is enough to add the job.
@@ -55,7 +54,7 @@ def add_new_tokens(draft: RecipeDraft) -> RecipeDraft:
         "stop_tokens": list(section.stop_tokens),
     }
     # `is_special` has an item for each new token, so it is empty if there are no tokens.
-    if not yaml_values.build(NewTokens, tokens, place).is_special:
+    if not build(NewTokens, tokens, place).is_special:
         fix = "--set 'new_tokens.tokens=[TOKEN, TOKEN]', or --set new_tokens.tokens_path=FILE"
         raise ConfigError("the section `new_tokens` lists no tokens", where=str(place), fix=fix)
     if _JOB in draft.jobs:

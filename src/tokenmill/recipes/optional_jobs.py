@@ -14,8 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import Jobs, JobValues, RecipeDraft
 from tokenmill.recipes.overrides import find_job_overrides
@@ -121,7 +120,7 @@ def _read_value(draft: RecipeDraft, key: str, place: Place) -> object:
         known = value if isinstance(value, Mapping) else {}
         is_section_or_name = depth < 2
         if part not in known and is_section_or_name:
-            raise yaml_values.unknown("key", part, known, f"{place}, {key}")
+            raise unknown("key", part, known, f"{place}, {key}")
         value = known.get(part)  # below a job's name, a key that is not written has no value
     return value
 

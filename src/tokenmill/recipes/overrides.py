@@ -9,8 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.config.differences import flatten
+from tokenmill.config.values import unknown
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft
@@ -117,7 +119,7 @@ def refuse_unused_minutes(draft: RecipeDraft) -> RecipeDraft:
     return draft
 
 
-def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[yaml_values.Path, Override]]:
+def find_job_overrides(draft: RecipeDraft, job: str) -> Iterator[tuple[config_values.Path, Override]]:
     """Yield each key path that an override sets in a job, relative to the job, with the override."""
     for override in draft.overrides:
         for keys, _ in flatten(override.value, override.path):
@@ -153,7 +155,7 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
     >>> describe_lost_values(["a.b=1", "a={c: 2}"])
     ['a.b is given twice: --set a={c: 2} replaces the value 1']
     """
-    current: dict[yaml_values.Path, tuple[Any, Override]] = {}  # each value so far, and who set it
+    current: dict[config_values.Path, tuple[Any, Override]] = {}  # each value so far, and who set it
     warnings = []
     for override in parse_overrides(overrides):
         new = {tuple(map(str, keys)): value for keys, value in flatten(override.value, override.path)}
@@ -178,7 +180,7 @@ def describe_lost_values(overrides: Sequence[str], presets: Sequence[str] = ()) 
     return warnings
 
 
-def _find_aliases(mapping: Mapping[str, Any], path: yaml_values.Path) -> list[str]:
+def _find_aliases(mapping: Mapping[str, Any], path: config_values.Path) -> list[str]:
     """Return the other dotted keys that share the container at ``path`` through a YAML alias."""
     target: Any = mapping
     for key in path:
@@ -189,7 +191,7 @@ def _find_aliases(mapping: Mapping[str, Any], path: yaml_values.Path) -> list[st
     return [".".join(keys) for keys in found if keys != path[: len(keys)]]
 
 
-def _walk_mappings(value: Any, path: yaml_values.Path) -> Iterator[tuple[yaml_values.Path, Any]]:
+def _walk_mappings(value: Any, path: config_values.Path) -> Iterator[tuple[config_values.Path, Any]]:
     """Yield a value and all values nested in its mappings, with their paths. Lists are not entered."""
     yield path, value
     if isinstance(value, Mapping):
@@ -197,7 +199,7 @@ def _walk_mappings(value: Any, path: yaml_values.Path) -> Iterator[tuple[yaml_va
             yield from _walk_mappings(inner, (*path, str(key)))
 
 
-def _may_name_added_job(path: yaml_values.Path, mapping: Mapping[str, Any]) -> bool:
+def _may_name_added_job(path: config_values.Path, mapping: Mapping[str, Any]) -> bool:
     """Return whether an override's path names a job that is not in the file but that a pass may add."""
     is_unknown_job = path[0] == "jobs" and len(path) > 1 and path[1] not in (mapping.get("jobs") or ())
     if not is_unknown_job:
@@ -216,7 +218,7 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) 
                 raise ConfigError("no language is given", where=override.origin, fix="--set language=de")
             continue
         if path[0] not in RECIPE_KEYS:
-            raise yaml_values.unknown("key", path[0], RECIPE_KEYS, override.origin)
+            raise unknown("key", path[0], RECIPE_KEYS, override.origin)
         if path[0] in _WITHOUT_SECTION and path[0] not in mapping:
             fix = _WITHOUT_SECTION[path[0]]
             raise ConfigError(f"the recipe has no section {path[0]}", where=override.origin, fix=fix)
@@ -228,4 +230,4 @@ def _check_overrides(mapping: Mapping[str, Any], overrides: Sequence[Override]) 
             if (path[0], name) == ("inputs", RESUME_INPUT):  # any training job can take this input
                 continue
             if path[0] in ("inputs", "jobs") and isinstance(known, Mapping) and name not in known:
-                raise yaml_values.unknown(path[0].removesuffix("s"), str(name), known, override.origin)
+                raise unknown(path[0].removesuffix("s"), str(name), known, override.origin)

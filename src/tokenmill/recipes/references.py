@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
@@ -75,7 +75,7 @@ def resolve_job_references(value: Any, jobs: Jobs, place: Place, trail: tuple[st
         if key not in known and has_fallback and depth:
             return yaml_values.parse_value(fallback, str(place))
         if key not in known:
-            raise yaml_values.unknown("key", key, known, f"{place}, {value}")
+            raise unknown("key", key, known, f"{place}, {value}")
         target = known[key]
     return resolve_job_references(target, jobs, place, (*trail, value))
 
@@ -107,7 +107,7 @@ def _with_paths(value: Any, inputs: Inputs, place: Place) -> Any:
             got=value,
         )
     if match[1] not in inputs:
-        raise yaml_values.unknown("input", match[1], inputs, place)
+        raise unknown("input", match[1], inputs, place)
     path = inputs[match[1]]
     if path in ((), ""):  # an optional input that is not given
         return ""

@@ -15,6 +15,7 @@ from typing import Any, Literal
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build, load_entry, unknown
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.executors.references.finder import HOME, InputFinder, check_files
 from tokenmill.executors.references.model_digests import is_note
@@ -89,9 +90,9 @@ def load_repetition(
     recipe = _with_stored_results(recipe, {name: folders[name] for name in skip_reasons})
     # Check that the files which the remaining configs name exist here.
     for job in recipe.jobs:
-        place = yaml_values.Place(locate_run_file(run_url), ("jobs", job.name, "config"))
-        _, config_type = yaml_values.load_entry(job.entry)
-        check_files(yaml_values.build(config_type, job.config, place), place)
+        place = Place(locate_run_file(run_url), ("jobs", job.name, "config"))
+        _, config_type = load_entry(job.entry)
+        check_files(build(config_type, job.config, place), place)
     if not uses_new_inputs:
         _refuse_changed_inputs(recipe, folders, trusts_copies=keeps_old_inputs)
     sweep = recorded_sweep(run)
@@ -118,7 +119,7 @@ def _read_new_paths(recipe: Recipe, overrides: Sequence[yaml_values.Override]) -
                 fix=f"to change other values, start a new run: tokenmill run RECIPE {override.option}",
             )
         if not recipe.inputs.get(name):
-            raise yaml_values.unknown(
+            raise unknown(
                 "input", name, [key for key, urls in recipe.inputs.items() if urls], override.origin
             )
         if name.startswith(STORED_PREFIX):
@@ -178,7 +179,7 @@ def _find_shipped_inputs(recipe: Recipe, run_url: str) -> dict[str, list[str]]:
 
 
 def _with_moved_inputs(recipe: Recipe, new_paths: Mapping[str, list[str]]) -> Recipe:
-    finder = InputFinder(True, yaml_values.Place("--set"))
+    finder = InputFinder(True, Place("--set"))
     inputs = {name: finder.urls(name, paths) for name, paths in new_paths.items()}
     # A config has the path of each input that it referred to as ${inputs.NAME}.
     moves = {recipe.inputs[name][0]: urls[0] for name, urls in inputs.items()}
@@ -214,7 +215,7 @@ def _choose_reused(
     complete = [name for name, folder in folders.items() if has_manifest(folder.url)]
     for name in asked:
         if name not in complete:
-            raise yaml_values.unknown("finished job", name, complete, "--reuse")
+            raise unknown("finished job", name, complete, "--reuse")
     missing = {name: url for name, urls in recipe.inputs.items() for url in urls if _is_missing(recipe, url)}
     reasons = {}
     for job in recipe.in_order():
@@ -242,15 +243,15 @@ def _skip_outside_writers(
     """
     for name in allowed:
         if name not in folders:
-            raise yaml_values.unknown("job", name, list(folders), "--write-outside")
+            raise unknown("job", name, list(folders), "--write-outside")
     reasons: dict[str, str] = {}
     # Go backwards through the graph, because a reader that is itself skipped needs no result.
     for job in reversed(recipe.in_order()):
         if job.name in reused or job.name in allowed:
             continue
-        function, config_type = yaml_values.load_entry(job.entry)
-        place = yaml_values.Place(folders[job.name].url, ("config",))
-        declared = ports_of(function, yaml_values.build(config_type, job.config, place))
+        function, config_type = load_entry(job.entry)
+        place = Place(folders[job.name].url, ("config",))
+        declared = ports_of(function, build(config_type, job.config, place))
         if declared is None or not declared.writes_outside:
             continue
         option = f"--write-outside {shlex.quote(job.name)}"

@@ -8,7 +8,7 @@ whether its input ``scorer`` is fastText or an encoder, which is a thousand time
 from collections.abc import Collection
 from dataclasses import replace
 
-from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build
 from tokenmill.run_folder.graph import source_of
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import input_files
@@ -50,5 +50,5 @@ def _reads_fasttext(job: Job, recipe: Recipe, has_inputs: bool) -> bool:
 def _with_fasttext_workload(job: Job) -> Job:
     from tokenmill.data.trained.train_scorer import ScorerConfig, fasttext_workload  # deferred, as above
 
-    options = yaml_values.build(ScorerConfig, job.config, yaml_values.Place(job.name))
+    options = build(ScorerConfig, job.config, Place(job.name))
     return replace(job, workload=fasttext_workload(options))

@@ -17,7 +17,7 @@ sweep goes through all stages, and the results are merged.
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.executors.references.finder import is_bare_name
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.code.inputs import list_by_repository
@@ -82,9 +82,7 @@ def _add_benchmark_jobs(draft: RecipeDraft) -> RecipeDraft:
     if draft.benchmarks is None:
         return draft
     place = draft.place.at("benchmarks")
-    options = yaml_values.build(
-        BenchmarksConfig, resolve_job_references(draft.benchmarks, draft.jobs, place), place
-    )
+    options = build(BenchmarksConfig, resolve_job_references(draft.benchmarks, draft.jobs, place), place)
     if not options.suite and not options.tasks:
         return draft
     from tokenmill.recipes.benchmarks import add_benchmark_jobs

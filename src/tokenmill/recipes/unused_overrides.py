@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.config.differences import flatten
 from tokenmill.config.yaml_values import Override
@@ -47,7 +48,7 @@ def check_unused_values(values: yaml_values.Values, overrides: Sequence[Override
 
 
 def _refuse_unused_batch_size(
-    written: Mapping[yaml_values.Path, Any], override: Override, later: Sequence[Override]
+    written: Mapping[config_values.Path, Any], override: Override, later: Sequence[Override]
 ) -> None:
     *config, name = override.path
     if name != "batch_size" or written.get(override.path) == "auto":
@@ -80,8 +81,8 @@ def _refuse_unused_benchmark_options(benchmarks: object, overrides: Sequence[Ove
 
 
 def find_prevailing_steps(
-    written: Mapping[yaml_values.Path, Any], override: Override
-) -> yaml_values.Path | None:
+    written: Mapping[config_values.Path, Any], override: Override
+) -> config_values.Path | None:
     """Return the path of the number of steps that takes precedence over an override, if there is one.
 
     ``written`` holds the values of the recipe file by their paths.
@@ -104,7 +105,7 @@ def find_prevailing_steps(
     return None if is_computed or written.get(path) is None else path
 
 
-def is_set_by(overrides: Sequence[Override], path: yaml_values.Path) -> bool:
+def is_set_by(overrides: Sequence[Override], path: config_values.Path) -> bool:
     """Return whether an override sets the value at ``path``, directly or as part of a mapping."""
     return any(keys == path for override in overrides for keys, _ in flatten(override.value, override.path))
 

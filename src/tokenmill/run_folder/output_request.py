@@ -8,7 +8,7 @@ import os
 from dataclasses import asdict, dataclass, replace
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 
 _FILE = "output_files/last.request"
 
@@ -51,4 +51,4 @@ def read_output_request(run_dir: str) -> OutputRequest | None:
     url = storage.join(run_dir, _FILE)
     if not storage.exists(url):
         return None
-    return yaml_values.build(OutputRequest, storage.read_json(url), url)
+    return build(OutputRequest, storage.read_json(url), url)

@@ -14,10 +14,10 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config.values import plain
 from tokenmill.errors import InputError
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.continued import changed_model, refuse_other_tokenizer
 from tokenmill.models.presets import preset
 from tokenmill.parallel.collectives import Group, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.storage.names import FileRange
 from tokenmill.tokens.block_packing import is_large

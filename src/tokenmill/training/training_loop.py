@@ -28,10 +28,10 @@ from tokenmill.config.values import plain as to_plain_data
 from tokenmill.errors import DivergenceError
 from tokenmill.executors.gangs.ending import recording_errors
 from tokenmill.kernels.checking.fast_paths import job_scope
-from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.curves.logged_steps import keeping_diverged_steps
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.gpu_check import choose_task_device
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.reporting.telemetry import NoTracker, Tracker
 from tokenmill.tokens.shards import TokenSource
@@ -358,9 +358,9 @@ class _TrainingLoop:
 
 def publish_outputs(config: TrainerConfig, task: Task, records: Sequence[Mapping[str, Any]]) -> None:
     """Publish the last checkpoint, the permanent checkpoints and the logged metrics as job outputs."""
-    adopt_checkpoint(task, tensor_files.step_folder(task.progress_url, config.num_steps), "checkpoint")
+    adopt_checkpoint(task, step_folder(task.progress_url, config.num_steps), "checkpoint")
     if every := config.keep_checkpoints_every_steps:
-        steps = tensor_files.list_steps(task.progress_url)
+        steps = list_steps(task.progress_url)
         kept_steps = [step for step in steps if step % every == 0 or step == config.num_steps]
         adopt_kept(task, task.progress_url, kept_steps)
     if config.keep_initial:

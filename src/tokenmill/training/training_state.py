@@ -22,9 +22,10 @@ from typing import Any
 from tokenmill.config.differences import find_differences
 from tokenmill.config.values import plain
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, record_start
 from tokenmill.training.checkpointing.branch import check_branch, check_continuation
@@ -277,7 +278,7 @@ class TrainingState:
         if changed_options & ORDER_OPTIONS:
             self._data.branch(state, self._learner.next_sample(step))
         self._log_continuation(old_options, step)
-        return self._record_start(step, opened.url.removesuffix(f"/{tensor_files.INDEX_NAME}"))
+        return self._record_start(step, opened.url.removesuffix(f"/{INDEX_NAME}"))
 
     def _log_continuation(self, before: Mapping[str, Any], step: int) -> None:
         """Log a changed batch size or a higher ``num_steps``. ``before`` has the checkpoint's options."""

@@ -9,8 +9,9 @@ from dataclasses import replace
 
 from tokenmill import storage
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.parallel.collectives import Group, barrier, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 from tokenmill.training.checkpointing.saving import LocalTensor, adopt_checkpoint, boxes_of, tensors_to_write
@@ -91,7 +92,7 @@ def _write(
 ) -> None:
     """Write a weights-only checkpoint: each rank writes its shard, and then rank 0 the index."""
     if everyone.rank == 0:
-        storage.remove(storage.join(folder, tensor_files.INDEX_NAME))  # left by an earlier attempt
+        storage.remove(storage.join(folder, INDEX_NAME))  # left by an earlier attempt
     barrier(everyone)
     shard = tensor_files.write_shard(folder, everyone.rank, boxes_of(tensors_to_write(weights), copy=False))
     shards = gather_objects(shard, everyone)

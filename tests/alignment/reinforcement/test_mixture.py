@@ -25,7 +25,8 @@ from tokenmill.alignment.reinforcement.episodes import Episodes, episodes_of
 from tokenmill.alignment.reinforcement.mixture import openenv_adapter
 from tokenmill.alignment.reinforcement.mixture.reasoning_gym_process import DatasetProcess
 from tokenmill.alignment.verdict.scores import number_questions
-from tokenmill.config import yaml_values
+from tokenmill.config import values
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError, TrainingError
 from tokenmill.executors.frozen.modules import _dotted_names
 from tokenmill.parallel.collectives import alone
@@ -40,9 +41,7 @@ ECHO = {"kind": "verifiers", "taskset": "echo-taskset"}
 
 
 def build(*members, **options):
-    return yaml_values.build(
-        EnvironmentConfig, {"mixture": list(members), **options}, yaml_values.Place("environment")
-    )
+    return values.build(EnvironmentConfig, {"mixture": list(members), **options}, Place("environment"))
 
 
 @pytest.fixture

@@ -15,7 +15,8 @@ from tokenmill.api.objects.json_rows import describe_rows
 from tokenmill.api.objects.store import open_store
 from tokenmill.api.output_file import write_output_file
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import find_whole_piece
 from tokenmill.errors import ConfigError, IdentityError, InputChangedError, InputError
 

@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 
 pytestmark = pytest.mark.not_quick
 
@@ -80,7 +81,7 @@ def test_checkpoint_in_use_by_a_command_survives_resume_and_gc():
     tokenmill("resume run")
     tokenmill("gc run")
     assert tensor_files.open_folder(url).state.step == 10
-    assert tensor_files.list_steps(url.rpartition("/")[0])[:3] == [4, 8, 10]
+    assert list_steps(url.rpartition("/")[0])[:3] == [4, 8, 10]
 
 
 def test_resume_from_checkpoint_refuses_other_tokens():

@@ -17,7 +17,7 @@ import yaml
 from tokenmill.api.admission import AdmissionOptions, check_run
 from tokenmill.backends.slurm.controller import Controller, controller_script
 from tokenmill.backends.slurm.executor import SlurmExecutor
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, SubmissionError
 from tokenmill.executors import worker
 from tokenmill.executors.control.driver import run_recipe
@@ -258,12 +258,12 @@ def test_other_ways_of_configuring_a_container_suggest_the_equivalent_container_
     monkeypatch.setattr("tokenmill.backends.slurm.executor.warn_once", said.append)
     if values.keys() == {"python"}:
         with pytest.raises(ConfigError, match="container") as caught:
-            yaml_values.build(Site, {"name": "s", **values}, "s.yaml")
+            build(Site, {"name": "s", **values}, "s.yaml")
         said.append(caught.value.fix)
     else:  # a site of an earlier release keeps working
-        SlurmExecutor(yaml_values.build(Site, {"name": "s", **values}, "s.yaml"))
+        SlurmExecutor(build(Site, {"name": "s", **values}, "s.yaml"))
     typed = yaml.safe_load(said[0].splitlines()[-1])
-    assert yaml_values.build(Site, {"name": "s", **typed}, "s.yaml").container == expected
+    assert build(Site, {"name": "s", **typed}, "s.yaml").container == expected
 
 
 def test_python_path_with_spaces_is_not_mistaken_for_a_container_command() -> None:
@@ -287,7 +287,7 @@ def test_python_path_with_spaces_is_not_mistaken_for_a_container_command() -> No
 def test_invalid_container_options_are_rejected(values: dict[str, Any], message: str) -> None:
     container = {"runtime": "pyxis", "image": "/a.sqsh"} | values
     with pytest.raises(ConfigError, match=message):
-        yaml_values.build(Site, {"name": "s", "container": container}, "s.yaml")
+        build(Site, {"name": "s", "container": container}, "s.yaml")
 
 
 def start(job: Job, site: Site, here: Path) -> tuple[Launch, "subprocess.Popen[str]"]:

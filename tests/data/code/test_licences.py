@@ -8,7 +8,8 @@ from tokenmill.data.dedup.minhash import MinHasher, SignaturesConfig
 from tokenmill.data.document import Document
 from tokenmill.data.filters.code_origin import CodeLicence, CodeLicenceConfig
 from tokenmill.data.filters.licence_names import PERMISSIVE, WEAK_COPYLEFT
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.source_files.licence_scope import FolderLicences, bears_on_licence, find_file_licence
 from tokenmill.operations.report_sections.protection import protection_figures
 from tokenmill.run_folder.jobs.plan import cut

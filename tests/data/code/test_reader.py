@@ -18,7 +18,8 @@ from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.document import Document
 from tokenmill.data.filters.code_origin import CodeSource, CodeSourceConfig
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.source_files import sources
 from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.errors import ConfigError, InputError

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from tokenmill.data.dedup.buckets import BucketsConfig
+from tokenmill.data.dedup.clusters import ClustersConfig
 from tokenmill.data.dedup.drop import DuplicateFilterConfig
 from tokenmill.data.dedup.minhash import (
-    BucketsConfig,
-    ClustersConfig,
     SignaturesConfig,
     run_buckets,
     run_clusters,

@@ -7,7 +7,7 @@ import numpy as np
 import orjson
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.dedup import lines
 from tokenmill.data.dedup.lines import HashesConfig, LineFilterConfig, LineRepeatsConfig, LineRules
 from tokenmill.data.document import Document

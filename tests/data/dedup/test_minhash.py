@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from datasketch import MinHash, MinHashLSH
 
+from tokenmill.data.dedup.buckets import BucketsConfig
 from tokenmill.data.dedup.index import DedupIndexConfig, run_index
 from tokenmill.data.dedup.minhash import (
-    BucketsConfig,
     MinHasher,
     SignaturesConfig,
     bands_and_rows,

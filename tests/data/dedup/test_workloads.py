@@ -8,6 +8,9 @@ import pytest
 
 from tokenmill.data.dedup import bloom, minhash
 from tokenmill.data.dedup.bloom.merge import BloomMergeConfig, run_merge
+from tokenmill.data.dedup.buckets import BucketsConfig
+from tokenmill.data.dedup.clusters import ClustersConfig
+from tokenmill.data.dedup.index import DedupIndexConfig
 from tokenmill.run_folder.jobs.job import Job, Sharding
 from tokenmill.run_folder.jobs.plan import make_plan
 from tokenmill.run_folder.jobs.workload import Workload, workload_of
@@ -35,8 +38,8 @@ def test_fill_and_filter_passes_of_bloom_dedup_get_the_same_shard_size(total: fl
 
 def test_planned_minhash_tasks_for_a_crawl_dump_need_under_3_gb_of_memory() -> None:
     signing = declared(minhash.run_signatures, minhash.SignaturesConfig())
-    buckets = declared(minhash.run_buckets, minhash.BucketsConfig())
-    clusters = declared(minhash.run_clusters, minhash.ClustersConfig())
+    buckets = declared(minhash.run_buckets, BucketsConfig())
+    clusters = declared(minhash.run_clusters, ClustersConfig())
     signed = DUMP_BYTES * signing.outputs["signatures"]
     assert (
         math.ceil(DUMP_BYTES / signing.shard_bytes(DUMP_BYTES)) * signed / buckets.shard_bytes(signed) < 2e6
@@ -68,16 +71,16 @@ def test_planned_sparse_bloom_tasks_stay_under_64_gb_and_6_hours(total: float) -
 
 
 def test_minhash_shard_size_for_a_small_crawl_accounts_for_a_large_index() -> None:
-    search = declared(minhash.run_buckets, minhash.BucketsConfig(index="index")).including({"index": 1e5})
+    search = declared(minhash.run_buckets, BucketsConfig(index="index")).including({"index": 1e5})
     assert search.seconds(search.shard_bytes(1e7)) < 900 < search.seconds(1e7)
-    merge = declared(minhash.run_index, minhash.DedupIndexConfig(index="index")).including({"index": 1e5})
+    merge = declared(minhash.run_index, DedupIndexConfig(index="index")).including({"index": 1e5})
     assert merge.memory(merge.shard_bytes(1e7)) < 5e9
     assert merge.outputs["index"] * 1e7 > 1e12
 
 
 @pytest.mark.parametrize(("index_bytes", "num_shards"), [(10**7, 1), (10**12, 201)])
 def test_number_of_minhash_bucket_shards_depends_on_the_index_size(index_bytes: int, num_shards: int) -> None:
-    search = declared(minhash.run_buckets, minhash.BucketsConfig(index="index"))
+    search = declared(minhash.run_buckets, BucketsConfig(index="index"))
     job = Job(name="a", entry="a.b", sharding=Sharding(mode="count", count=0), workload=search)
     sizes = {"signatures": 10**8, "index": index_bytes}
     files = {name: [InputFile(url=name, name=name, num_bytes=size)] for name, size in sizes.items()}

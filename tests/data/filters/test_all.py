@@ -17,7 +17,7 @@ import pytest
 from kenlm_package import need_kenlm
 from tiny_encoder import tiny_encoder
 
-from tokenmill.data.builtin_blocks import BlockConfig
+from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.data.classifiers.fasttext_training import FastTextWeights, ModelShape
 from tokenmill.data.decontaminate import IndexedItem, write_index
 from tokenmill.data.document import Document
@@ -26,7 +26,7 @@ from tokenmill.data.filters.c4_quality import C4QualityConfig
 from tokenmill.data.filters.classifier import LabelScore
 from tokenmill.data.filters.robots_index import pack_answer, write_part
 from tokenmill.data.formats.kept_rows import restore_row
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig, run
+from tokenmill.data.pipeline import PipelineConfig, run
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.selection.upsample import CopiesStep
 from tokenmill.data.text.plain import plain

@@ -3,7 +3,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document
 from tokenmill.data.filters.call import Call, CallConfig
 from tokenmill.errors import ConfigError

@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from tokenmill.cli import app
+from tokenmill.config.values import build, plain
 from tokenmill.config.values import build as build_in_worker
-from tokenmill.config.yaml_values import build, plain
 from tokenmill.data.document import Document
 from tokenmill.data.filters.custom import block_of
 from tokenmill.data.pipeline import PipelineConfig

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from tokenmill import recipes
-from tokenmill.config.yaml_values import build, load_yaml
+from tokenmill.config.values import build
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.data.document import Document
 from tokenmill.data.filters import language
 from tokenmill.data.pipeline import PipelineConfig, run

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document
 from tokenmill.data.filters.pii import Pii, PiiConfig, emails, is_public
 from tokenmill.errors import ConfigError

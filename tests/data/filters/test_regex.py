@@ -1,6 +1,6 @@
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document
 from tokenmill.data.filters.regex import Regex, RegexConfig
 from tokenmill.errors import ConfigError

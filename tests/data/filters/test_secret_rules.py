@@ -3,10 +3,11 @@ import ast
 import pytest
 
 from tokenmill import recipes
-from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.document import Document
 from tokenmill.data.filters.secrets import Secrets, SecretsConfig
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig
+from tokenmill.data.pipeline import PipelineConfig
 
 VALUE = "Zq8vLw2RtY7pXk4mNb9c"
 LINE = "MIIEvQIBADANBgkqhkiG9w0B" + VALUE + VALUE[::-1]
@@ -133,7 +134,7 @@ def test_stack_v2_recipe_redacts_passwords_and_emails_but_not_the_matmul_operato
     [job] = [job for job in recipes.load_recipe("stack-v2", need_inputs=False).jobs if job.name == "redact"]
     code = "y = q@k.T + x@self.weight  # needs vue@3.4.21\n"
     document = Document(id="a.py", text=f'{code}dbPassword = "{VALUE}"  # ann.miller@gmail.com\n')
-    for block in yaml_values.build(PipelineConfig, job.config, yaml_values.Place("stack-v2")).blocks:
+    for block in build(PipelineConfig, job.config, Place("stack-v2")).blocks:
         BLOCKS[type(block)](block).judge(document)
     assert document.text == f'{code}dbPassword = "<KEY>"  # <EMAIL>\n'
 

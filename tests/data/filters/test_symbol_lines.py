@@ -1,6 +1,6 @@
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document
 from tokenmill.data.filters.symbol_lines import SymbolLines, SymbolLinesConfig
 from tokenmill.errors import ConfigError

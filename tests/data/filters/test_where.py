@@ -17,10 +17,11 @@ import pyarrow.parquet
 import pytest
 
 import tokenmill
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.filters.where import Where, WhereConfig
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.listing.file_formats import FILE_FORMATS

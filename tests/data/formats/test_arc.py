@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]

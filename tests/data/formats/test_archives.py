@@ -13,7 +13,8 @@ import pytest
 from fastwarc.warc import ArchiveIterator
 
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]

@@ -15,9 +15,11 @@ import pytest
 import zstandard
 
 from tokenmill.data.document import Document, DocumentWriter
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.run_folder.jobs import plan
 from tokenmill.run_folder.jobs.job import Piece
+from tokenmill.run_folder.listing.file_formats import SPLITTABLE
 
 Whole = Callable[..., tuple[Piece, ...]]
 Cut = Callable[[Piece, Sequence[int]], list[Piece]]
@@ -136,7 +138,7 @@ def test_planner_splits_only_splittable_formats_and_no_document_is_read_twice(
     path.write_bytes(FILES[name]())
     size = path.stat().st_size
     parts = plan.cut([plan.InputFile(url=str(path), name=name, num_bytes=size)], size // 3, split_files=True)
-    assert (len(parts) > 1) == name.endswith(plan.SPLITTABLE)
+    assert (len(parts) > 1) == name.endswith(SPLITTABLE)
     found = [document.id for part in parts for document in read_documents(part)]
     assert found == [row["id"] for row in ROWS]
 

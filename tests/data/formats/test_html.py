@@ -8,7 +8,8 @@ import pytest
 
 from tokenmill.data.document import Document
 from tokenmill.data.extract import Extract, ExtractConfig
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.text.html_detection import is_html
 from tokenmill.run_folder.jobs.job import Piece
 

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from tokenmill.data.document import Document, DocumentWriter, to_line
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.json_text import values_in
 from tokenmill.data.formats.jsonl import why_not_json
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
 

@@ -10,8 +10,9 @@ import pytest
 import zstandard
 
 from tokenmill.data.document import Document, DocumentWriter
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.lines import split_lines
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.run_folder.jobs.job import Piece
 
 Whole = Callable[..., tuple[Piece, ...]]

@@ -6,7 +6,8 @@ import pytest
 from tokenmill.data.extract import Extract, ExtractConfig
 from tokenmill.data.extraction.pdf_layout import PdfLine, text_of
 from tokenmill.data.extraction.pdf_margins import without_running_lines
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Job
 

@@ -11,9 +11,10 @@ import pytest
 from tokenmill.data.document import to_line
 from tokenmill.data.document_columns import DocumentColumns, list_field, list_file_indices
 from tokenmill.data.formats import columns, jsonl, lines, record_batches
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.flat_lines import parse_flat_lines
 from tokenmill.data.packed_texts import PackedTexts
-from tokenmill.data.readers import Account, ReaderConfig, read_batches, read_documents, read_lazily
+from tokenmill.data.readers import ReaderConfig, read_batches, read_documents, read_lazily
 from tokenmill.data.rows import find_whole_piece
 from tokenmill.data.text.plain import encode_plain_forms
 

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.document import Document, DocumentWriter
 from tokenmill.data.readers import read_documents
 from tokenmill.data.selection.prompts import (

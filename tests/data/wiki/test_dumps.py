@@ -17,8 +17,9 @@ import pytest
 from tokenmill import recipes, storage
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.extract import Extract, ExtractConfig
+from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.data.readers import Account, ReaderConfig, format_of, open_piece, read_documents
+from tokenmill.data.readers import ReaderConfig, format_of, open_piece, read_documents
 from tokenmill.data.task_reading import report_reading
 from tokenmill.data.wiki.bzip2 import read_blocks
 from tokenmill.data.wiki.chunks import open_dump

@@ -14,7 +14,8 @@ import pytest
 from tokenmill import recipes
 from tokenmill.api.training_summary.routes import InputRoute, list_routes
 from tokenmill.backends.local import LocalExecutor
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.run_folder.reading import folders_of
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.tasks.benchmarks import BENCHMARKS
 from tokenmill.evaluation.tasks.early_signal import EARLY_SIGNAL, GROUPS

@@ -6,6 +6,7 @@ import pytest
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes.loading import find_recipe, load_for_estimate, load_recipe, recipe_of_values
 
@@ -36,7 +37,7 @@ def test_loading_a_recipe_without_need_inputs_does_not_open_the_run_of_its_model
         "config": {"inputs": ["a", "b"], "config_from": "a"},
     }
     values = {"name": "r", "inputs": {"a": model}, "jobs": {"merge": merge}}
-    recipe_of_values(yaml_values.Values(values, yaml_values.Place("r")), need_inputs=False)
+    recipe_of_values(yaml_values.Values(values, Place("r")), need_inputs=False)
     store.assert_not_called()
 
 

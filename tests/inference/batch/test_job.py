@@ -14,7 +14,8 @@ import pytest
 from served import serving
 from trained import TrainedModel, pieces_of
 
-from tokenmill.data.readers import Account, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import read_documents
 from tokenmill.errors import ConfigError, EndpointError, GangError, InputError, TokenmillError
 from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig

@@ -16,6 +16,7 @@ from tokenmill.inference.speculative.drafts import check_vocabulary, load_draft
 from tokenmill.inference.speculative.medusa import PREFIX
 from tokenmill.inference.speculative.medusa_training import MedusaConfig, run
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.files import load_tokenizer
 from tokenmill.tokens.tokenizer import Tokenizer, train
@@ -24,7 +25,7 @@ CONFIG = MedusaConfig(num_heads=2, num_steps=12, batch_size=2, seq_len=16, learn
 
 
 def folder_of(task: Task) -> str:
-    [index] = [item["path"] for item in task.outputs if item["name"] == f"heads/{tensor_files.INDEX_NAME}"]
+    [index] = [item["path"] for item in task.outputs if item["name"] == f"heads/{INDEX_NAME}"]
     return f"{task.job_url}/{index.rpartition('/')[0]}"
 
 

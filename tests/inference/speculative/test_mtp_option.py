@@ -25,9 +25,9 @@ from tokenmill.inference.loading import load_model
 from tokenmill.inference.ranks.model_ranks import open_ranks
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.inference.speculative.drafts import load_draft
-from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, State
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State
 from tokenmill.serving.app import make_app
 from tokenmill.serving.service import Service
 from tokenmill.training.checkpointing.importing import write_checkpoint

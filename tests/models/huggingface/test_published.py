@@ -21,7 +21,6 @@ from tools.lib.tasks import new_task, port
 from tokenmill.alignment.adapters import LoraConfig, write_adapter
 from tokenmill.config.values import plain
 from tokenmill.errors import FormatError
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.continued import continued_model, describe_changes
 from tokenmill.models.experts import Experts
 from tokenmill.models.huggingface.convert import HfModel, hf_files
@@ -32,6 +31,7 @@ from tokenmill.models.huggingface.variants import TEXT_TYPES, decoder_config
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.training.checkpointing.checkpointer import RunIdentity
 
 VOCAB_SIZE = 61

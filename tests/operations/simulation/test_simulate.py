@@ -16,7 +16,7 @@ from entries import make_recipe
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.cli import app
 from tokenmill.cli.simulation import load_scenario
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import Driver, run_recipe
 from tokenmill.executors.launch import Executor
@@ -319,7 +319,7 @@ def test_plan_simulate_prints_variants_and_writes_html_page_and_json(tmp_path: P
     # --sim-set changes the scenario, and the JSON output contains a scenario that can be loaded again.
     value = json.loads(run(app, [*arguments, "--json", "--sim-set", "jobs.extract.num_shards=12"]).stdout)
     assert value["variants"][0]["outcome"]["num_done"] == 12
-    assert yaml_values.build(Scenario, value["scenario"], "json").jobs["extract"].num_shards == 12
+    assert build(Scenario, value["scenario"], "json").jobs["extract"].num_shards == 12
 
     # A misspelt job name gets a suggestion.
     wrong = run(app, [*arguments, "--sim-set", "jobs.extrct.num_shards=12"])

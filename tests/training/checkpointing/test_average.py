@@ -15,8 +15,9 @@ from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.files.checkpoint_index import State, step_folder
 from tokenmill.run_folder.reporting.markdown import read_front_matter
 from tokenmill.training.checkpointing import model_card
 from tokenmill.training.checkpointing.average import AverageConfig, run
@@ -24,7 +25,7 @@ from tokenmill.training.checkpointing.average import AverageConfig, run
 
 def saved(folder, step, value, *, model=MODEL, tokenizer="a", **more):
     """Files of a checkpoint in bfloat16 whose master weights all have one value."""
-    url, master = tensor_files.step_folder(str(folder), step), torch.full((2, 3), value)
+    url, master = step_folder(str(folder), step), torch.full((2, 3), value)
     tensors = {"model.w": master.bfloat16(), "optimizer.master.w": master, "optimizer.mean.w": master}
     shard = tensor_files.write_shard(url, 0, {name: Box.whole(each) for name, each in tensors.items()})
     extra = {"tokenizer_sha256": tokenizer, "config": {"seq_len": 8}, "counters": {}, **more}
@@ -145,10 +146,7 @@ def test_tiny_smollm3_recipe_runs_all_stages_and_averages_last_checkpoints(tmp_p
     # The result is the mean of the last three checkpoints, which differ by much more than rounding.
     [progress] = tmp_path.glob("jobs/long-*/progress")
     name = "model.layers.0.mlp.up.weight"
-    last = [
-        tensor_files.open_folder(tensor_files.step_folder(str(progress), step)).read(name)
-        for step in (2, 3, 4)
-    ]
+    last = [tensor_files.open_folder(step_folder(str(progress), step)).read(name) for step in (2, 3, 4)]
     result = tensor_files.open_folder(storage.join(str(tmp_path), "latest/average/checkpoint"))
     limit = rounding_limit(3, last[0].abs().max())
     torch.testing.assert_close(result.read(name), sum(last) / 3, rtol=0, atol=limit)

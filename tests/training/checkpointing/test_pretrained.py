@@ -19,6 +19,7 @@ from tokenmill.models.layers.mamba import MambaConfig
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard, Task
 from tokenmill.tokens.tokenizer import Tokenizer, train
 from tokenmill.training.checkpointing import exporting, importing
@@ -239,7 +240,7 @@ def test_export_of_pretrained_checkpoint_uses_its_master_weights(tmp_path: Path,
     masters = Transformer(MODEL).state_dict()
     tensors = {f"model.{name}": value.bfloat16() for name, value in masters.items()}
     tensors |= {f"optimizer.master.{name}": value for name, value in masters.items()}
-    state = tensor_files.State(step=1, consumed_tokens=1, model=asdict(MODEL), extra={})
+    state = State(step=1, consumed_tokens=1, model=asdict(MODEL), extra={})
     boxes = {name: tensor_files.Box.whole(value) for name, value in tensors.items()}
     tensor_files.write_index(str(tmp_path), state, [tensor_files.write_shard(str(tmp_path), 0, boxes)])
     folder = str(tmp_path / "out")

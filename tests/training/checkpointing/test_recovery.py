@@ -23,7 +23,7 @@ from tokenmill.errors import FormatError, StorageError
 from tokenmill.executors.control.driver import run_recipe
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.operations.verify import repair, verify
-from tokenmill.run_folder.files.checkpoint_index import read_metrics
+from tokenmill.run_folder.files.checkpoint_index import list_steps, read_metrics
 from tokenmill.run_folder.files.checkpoint_requests import allow_skips, allowed_skips
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.tokens.shards import ShardWriter
@@ -183,7 +183,7 @@ def test_failed_saves_keep_last_good_checkpoint_and_leave_only_one_partial_folde
         with pytest.raises(StorageError) as caught:
             one(tmp_path, inputs, config, stop_after=stop_after)
         assert caught.value.__cause__.errno == errno.EDQUOT
-        assert tensor_files.list_steps(str(tmp_path / "progress"), complete=False) == [1, 1 + stop_after]
+        assert list_steps(str(tmp_path / "progress"), complete=False) == [1, 1 + stop_after]
     assert files(tmp_path, 1) == before
 
 
@@ -192,7 +192,7 @@ def test_setting_checkpoint_aside_on_object_store_keeps_its_files(tmp_path: Path
     for name in ("index.json", SHARD):
         storage.write_atomic(f"{root}/step-000003/{name}", name.encode())
     kept = recovery.set_aside(root, 3)
-    assert tensor_files.list_steps(root) == []
+    assert list_steps(root) == []
     assert [storage.read_bytes(each.url) for each in storage.list_files(kept)] == [
         b"index.json",
         SHARD.encode(),

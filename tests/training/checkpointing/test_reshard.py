@@ -12,6 +12,7 @@ from torch import Tensor
 
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 
 ONE = Case(mesh=Mesh(), options={})
 TWO = {
@@ -38,8 +39,8 @@ def go(model: str, case: Case, source: Path | None, target: Path, num_steps: int
 
 
 def state(folder: Path) -> dict[str, Tensor]:
-    step = tensor_files.list_steps(str(folder))[-1]
-    return tensor_files.open_folder(tensor_files.step_folder(str(folder), step)).tensors("")
+    step = list_steps(str(folder))[-1]
+    return tensor_files.open_folder(step_folder(str(folder), step)).tensors("")
 
 
 def check_there_and_back(folder: Path, model: str, here: Case, there: Case) -> None:

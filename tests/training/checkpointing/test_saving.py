@@ -19,9 +19,9 @@ from torch import Tensor
 from tokenmill import storage
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.parallel.layout import Layout
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State, list_steps, step_folder
 from tokenmill.training.checkpointing.checkpointer import RunIdentity, load
 from tokenmill.training.checkpointing.saving import (
     BackgroundWriter,
@@ -115,8 +115,8 @@ def run(size: int, folder: Path, way: Way) -> list[Any]:
 
 
 def newest(folder: Path) -> dict[str, Tensor]:
-    step = tensor_files.list_steps(str(folder))[-1]
-    return tensor_files.open_folder(tensor_files.step_folder(str(folder), step)).tensors("")
+    step = list_steps(str(folder))[-1]
+    return tensor_files.open_folder(step_folder(str(folder), step)).tensors("")
 
 
 def same(first: dict[str, Tensor], second: dict[str, Tensor]) -> bool:
@@ -241,7 +241,7 @@ def test_process_killed_while_saving_resumes_from_previous_checkpoint(tmp_path: 
 
     # The partial folder does not count as a checkpoint.
     assert (folder / "step-000003" / "shard-00000.safetensors").exists(), "it must have begun"
-    assert tensor_files.list_steps(str(folder)) == [2]
+    assert list_steps(str(folder)) == [2]
 
     # Training resumes from step 2, matches an uninterrupted run, and can save step 3.
     straight = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(tmp_path / "straight"))
@@ -255,7 +255,7 @@ def test_process_killed_while_saving_resumes_from_previous_checkpoint(tmp_path: 
     )
     subject.save()
     subject.progress.finish()
-    assert tensor_files.list_steps(str(folder)) == [2, 3]
+    assert list_steps(str(folder)) == [2, 3]
 
 
 @pytest.mark.slow
@@ -269,7 +269,7 @@ def test_full_disk_during_save_reports_the_file_and_keeps_previous_checkpoint(tm
         "could not write a file" in reported.read_text() or "could not close a file" in reported.read_text()
     )
     assert "shard-00000.safetensors" in reported.read_text()
-    assert tensor_files.list_steps(str(folder)) == [2]
+    assert list_steps(str(folder)) == [2]
     subject = Small(Layout.alone(), shard=False, dtype=torch.float32, url=str(folder))
     assert subject.restore()
     assert subject.done == 2
@@ -293,7 +293,7 @@ def test_background_save_error_is_raised_by_next_save_or_finish(
     subject.learn(1)
     subject.save()
     subject.progress.finish()
-    assert tensor_files.list_steps(str(tmp_path)) == [3]
+    assert list_steps(str(tmp_path)) == [3]
 
 
 def test_background_writer_refuses_second_task_while_one_is_pending() -> None:
@@ -322,10 +322,10 @@ def test_closing_checkpointer_waits_for_pending_save_up_to_its_timeout(tmp_path:
         subject.learn(1)
         subject.save()
         subject.progress.close(timeout_seconds=0.01)
-        assert tensor_files.list_steps(str(tmp_path)) == []
+        assert list_steps(str(tmp_path)) == []
         go.set()
         subject.progress.close()
-    assert tensor_files.list_steps(str(tmp_path)) == [1]
+    assert list_steps(str(tmp_path)) == [1]
     subject.progress.close()
 
 
@@ -365,13 +365,13 @@ def test_prune_keeps_newest_periodic_and_in_progress_checkpoints(tmp_path: Path)
         if step not in (6, 10):  # a save that never ended, and one under way
             (folder / "index.json").touch()
     prune(str(tmp_path), keep=2, keep_every_steps=4)
-    assert tensor_files.list_steps(str(tmp_path)) == [4, 8, 9]
-    assert tensor_files.list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
+    assert list_steps(str(tmp_path)) == [4, 8, 9]
+    assert list_steps(str(tmp_path), complete=False) == [4, 8, 9, 10]
     (tmp_path / "step-000004/index.json").unlink()
     prune(str(tmp_path), keep=1, keep_every_steps=4)
     assert (tmp_path / "step-000004/shard-00000.safetensors").exists(), "its index may come back"
     prune(str(tmp_path), keep=1, keep_every_steps=0)
-    assert tensor_files.list_steps(str(tmp_path), complete=False) == [9, 10]
+    assert list_steps(str(tmp_path), complete=False) == [9, 10]
 
 
 def test_model_option_missing_from_old_checkpoint_differs_only_if_not_default() -> None:

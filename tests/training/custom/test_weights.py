@@ -16,6 +16,7 @@ from training_runs import files, metrics
 from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.training.learner import build_learner
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.optimization.table import entry_of
@@ -176,7 +177,7 @@ def test_custom_optimizer_resumes_from_checkpoint_of_earlier_release(tmp_path, i
         name: tensor_files.Box(values=each, offset=(0,) * each.dim(), global_shape=tuple(each.shape))
         for name, each in old.items()
     }
-    (folder / tensor_files.INDEX_NAME).unlink()
+    (folder / INDEX_NAME).unlink()
     tensor_files.write_index(str(folder), opened.state, [tensor_files.write_shard(str(folder), 0, boxes)])
     run(tmp_path, inputs, values)
     assert_equal(weights(tmp_path), plain_torch(config_of(**values), inputs["tokens"]))

@@ -38,6 +38,7 @@ from tokenmill.models.transformer import Transformer
 from tokenmill.models.whole.rounded_buffers import check_rounded_buffers, check_stored_buffers
 from tokenmill.models.whole.tensors import list_paths
 from tokenmill.models.whole.trial import try_whole_model
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.shards import open_shards
 from tokenmill.training.checkpointing.importing import write_checkpoint
 from tokenmill.training.checkpointing.new_tokens import check_whole_tables
@@ -252,9 +253,7 @@ def test_custom_model_buffer_that_bfloat16_would_round_is_refused():
 
 
 def test_stored_model_may_have_rounded_buffers_only_if_it_was_trained_with_them():
-    state = tensor_files.State(
-        step=1, consumed_tokens=1, model=plain(sizes_of("tricky_models.Rotating")), extra={}
-    )
+    state = State(step=1, consumed_tokens=1, model=plain(sizes_of("tricky_models.Rotating")), extra={})
     check_stored_buffers(replace(state, extra={"config": {"dtype": "bfloat16"}}), "")
     with pytest.raises(ConfigError, match="would round"):
         check_stored_buffers(replace(state, extra={"config": {"dtype": "float32"}}), "")
@@ -263,7 +262,7 @@ def test_stored_model_may_have_rounded_buffers_only_if_it_was_trained_with_them(
 def test_sft_trains_auxiliary_losses_on_the_scored_tokens_of_each_example(tmp_path):
     sizes = sizes_of(KINDS["multi-token"])
     _, ours = build_plain(sizes)
-    state = tensor_files.State(step=0, consumed_tokens=0, model=plain(sizes), extra={})
+    state = State(step=0, consumed_tokens=0, model=plain(sizes), extra={})
     weights = {f"model.{name}": value for name, value in ours.state_dict().items()}
     source = write_checkpoint(str(tmp_path), weights.items(), state, 10**9)
     model = ExampleModel(source, one_world(), ModelOptions(dtype="float64"), Role(learns=True))

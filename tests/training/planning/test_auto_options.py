@@ -10,11 +10,12 @@ from training_runs import Inputs, files, one
 
 from tokenmill.kernels.checking.fast_paths import FAST_PATHS, TRITON_PATHS, off_now
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import step_folder
 from tokenmill.training.learner import Learner
 
 
 def dtypes(folder: Path, step: int) -> tuple[str, torch.dtype]:
-    opened = tensor_files.open_folder(tensor_files.step_folder(str(folder / "progress"), step))
+    opened = tensor_files.open_folder(step_folder(str(folder / "progress"), step))
     return opened.state.extra["config"]["dtype"], opened.read("model.norm.weight").dtype
 
 

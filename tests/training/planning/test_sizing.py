@@ -15,6 +15,7 @@ from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.references.named_files import load_hardware
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.huggingface.families import family_of
+from tokenmill.run_folder.files.checkpoint_index import State, step_folder
 from tokenmill.run_folder.jobs.job import Resources
 from tokenmill.training.optimization.optimizer_config import OptimizerConfig
 from tokenmill.training.planning import size_choice, sizing
@@ -113,8 +114,8 @@ def test_run_that_began_with_a_chosen_l2_penalty_keeps_it(tmp_path: Path) -> Non
     config = TrainerConfig(optimizer=OptimizerConfig(kind="torch.optim.SGD"))
     assert sized(config, task).optimizer.withholds_decay
     extra = {"config": {"optimizer": optimizer}, "counters": {}}
-    state = tensor_files.State(step=1, consumed_tokens=1, model={}, extra=extra)
-    tensor_files.write_index(tensor_files.step_folder(task.progress_url, 1), state, [])
+    state = State(step=1, consumed_tokens=1, model={}, extra=extra)
+    tensor_files.write_index(step_folder(task.progress_url, 1), state, [])
     assert sized(config, task).optimizer == replace(config.optimizer, **optimizer)
 
 

@@ -27,6 +27,8 @@ from tokenmill.api.passes.runner import PassPlace
 from tokenmill.api.training_summary.pretraining import PretrainingCount
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.data.dedup import clusters, minhash, sweeps
+from tokenmill.data.dedup.buckets import BucketsConfig
+from tokenmill.data.dedup.clusters import ClustersConfig
 from tokenmill.data.dedup.clusters.stages import SharedStages
 from tokenmill.data.dedup.components import forest
 from tokenmill.data.dedup.signatures import Band, Numbering, Signatures, write_signatures
@@ -223,8 +225,8 @@ class Measurement(StepRunner):
 
     def _run_tables(self) -> None:
         signed = [self._write_signatures(0)]
-        self._call("web buckets", minhash.run_buckets, minhash.BucketsConfig(), signatures=signed)
-        config = minhash.BucketsConfig(index="index")
+        self._call("web buckets", minhash.run_buckets, BucketsConfig(), signatures=signed)
+        config = BucketsConfig(index="index")
         self._call(
             "tenth buckets",
             minhash.run_buckets,
@@ -264,7 +266,7 @@ class Measurement(StepRunner):
             self._call(
                 folder.name,
                 minhash.run_clusters,
-                minhash.ClustersConfig(),
+                ClustersConfig(),
                 signatures=list(signed.values()),
                 pairs=minhash.SignaturesConfig.num_bands * tables,  # every band finds each pair again
             )
@@ -306,7 +308,7 @@ class Measurement(StepRunner):
             for index in range(NUM_CLUSTER_SHARDS):
                 # The first shard does all stages, so the others only read their records and write.
                 entry = timed(minhash.run_clusters, "write") if index else minhash.run_clusters
-                entry(minhash.ClustersConfig(), replace(task, shard=replace(task.shard, index=index)))
+                entry(ClustersConfig(), replace(task, shard=replace(task.shard, index=index)))
         num_bytes = self._times * NUM_CLUSTERED * SIGNATURE_BYTES
         self.cluster_traffic = (count_moved_bytes() - moved_before) / num_bytes
         self.cluster_scratch = (

@@ -13,6 +13,7 @@ from tools.lib.program import shared_data
 from tools.lib.tasks import new_task, port
 
 from tokenmill.data import tokenize
+from tokenmill.data.vocabulary.tokenizer_training import TrainTokenizerConfig
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.shards import TokenShard
 
@@ -53,9 +54,7 @@ def shards_of(name: str, vocab_size: int, work: Path) -> Shards:
                 "".join(json.dumps({"text": text}) + "\n" for text in texts)
             )
         task = new_task(folder, documents=[folder / "train.jsonl"])
-        config = tokenize.TrainTokenizerConfig(
-            vocab_size=vocab_size, min_bytes_per_id=256, report_text_bytes=0
-        )
+        config = TrainTokenizerConfig(vocab_size=vocab_size, min_bytes_per_id=256, report_text_bytes=0)
         tokenize.run_train(config, task)
         for split in splits:
             own = new_task(

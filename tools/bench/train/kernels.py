@@ -10,7 +10,8 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from tokenmill.kernels.attention import attention_triton, document_spans
+from tokenmill.kernels.attention import attention_triton
+from tokenmill.kernels.attention_masks import document_spans
 from tokenmill.kernels.cross_entropy import cross_entropy_fused
 from tokenmill.kernels.grouped_mm import grouped_mm_torch, grouped_mm_triton
 from tokenmill.kernels.norm import rms_norm_triton

@@ -17,10 +17,11 @@ from tools.lib.tasks import new_task
 
 from tokenmill.config import values
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.huggingface.convert import hf_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_data import open_data, open_pieces

@@ -22,10 +22,11 @@ from resiliparse.parse.encoding import bytes_to_str, detect_encoding
 from tools.lib.program import TOOLS, Row, new_parser, new_row, report, shared_data
 
 from tokenmill import recipes
-from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.document import Document
 from tokenmill.data.filters.url import UrlConfig
-from tokenmill.data.pipeline import BLOCKS, PipelineConfig
+from tokenmill.data.pipeline import PipelineConfig
 
 MIN_AGREEMENT = 0.98
 
@@ -48,7 +49,7 @@ def our_texts(pages: dict[str, str], model: Path) -> dict[str, str]:
         job for job in recipes.load_recipe("dclm", inputs, need_inputs=False).jobs if job.name == "filter"
     )
     documents: Iterator[Document] = (Document(id=url, text=html) for url, html in pages.items())
-    for block in yaml_values.build(PipelineConfig, job.config, yaml_values.Place("dclm")).blocks:
+    for block in build(PipelineConfig, job.config, Place("dclm")).blocks:
         if not isinstance(block, UrlConfig):
             documents = BLOCKS[type(block)](block).run(documents)
     return {document.id: document.text for document in documents}

@@ -31,8 +31,8 @@ from tools.lib.program import Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import driver_environment, print_versions, try_cli
 from tools.lib.tasks import piece_of
 
-from tokenmill.data.formats.account import WholeInput
-from tokenmill.data.readers import Account, read_documents
+from tokenmill.data.formats.account import Account, WholeInput
+from tokenmill.data.readers import read_documents
 from tokenmill.errors import TokenmillError
 
 PARTS = ("oracles", "words", "growth", "own-model")

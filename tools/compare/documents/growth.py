@@ -15,8 +15,8 @@ from tools.lib.office_files import build_msg
 from tools.lib.program import Row, new_row, peak_bytes, timed_row
 from tools.lib.tasks import piece_of
 
-from tokenmill.data.formats.account import WholeInput
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account, WholeInput
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import TokenmillError
 
 NUM_SECTIONS = 600

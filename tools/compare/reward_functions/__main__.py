@@ -23,6 +23,7 @@ from tokenmill.config import values
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.presets import preset
 from tokenmill.models.transformer import Transformer
+from tokenmill.run_folder.files.checkpoint_index import State
 
 PEER = Path(__file__).resolve().with_name("peer.py")
 
@@ -48,7 +49,7 @@ def write_inputs(folder: Path, case: str) -> dict[str, Any]:
         for name, each in Transformer(sizes).state_dict().items()
     }
     url = str(folder / "model")
-    state = tensor_files.State(step=0, consumed_tokens=0, model=values.plain(sizes), extra={})
+    state = State(step=0, consumed_tokens=0, model=values.plain(sizes), extra={})
     tensor_files.write_index(url, state, [tensor_files.write_shard(url, 0, boxes)])
     rows = write_rows(folder / "rows.jsonl", reward_forms.build_rows(case))
     options = {"kind": "prompts", "heldout_share": 0, "as_chat": case != "texts"}

@@ -11,7 +11,8 @@ from tools.compare.smollm3.inputs import read_recipe
 from tools.lib.program import Row, new_row
 
 from tokenmill.alignment import updater
-from tokenmill.config import values, yaml_values
+from tokenmill.config import values
+from tokenmill.config.values import load_entry
 from tokenmill.run_folder.jobs.job import Job
 
 MAX_SEQUENCES = 2
@@ -26,7 +27,7 @@ _RENAMED = {"stackv2": "stackedu", "tinygsm": "", "dolminogsm8k": "gsm8k"}
 
 def build_config(job: Job) -> Any:
     """Return the options with which a job's entry is called."""
-    return values.build(yaml_values.load_entry(job.entry)[1], job.config, job.name)
+    return values.build(load_entry(job.entry)[1], job.config, job.name)
 
 
 def compare_tokens(jobs: Mapping[str, Job], plan: Any, folder: Path) -> Iterator[Row]:

@@ -13,7 +13,7 @@ from tools.lib import injection
 
 from tokenmill import storage
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import State
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.trainer_config import TrainerConfig
 from tokenmill.training.training_loop import train

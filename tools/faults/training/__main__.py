@@ -44,6 +44,7 @@ from tools.lib.runs import (
 from tokenmill import recipes
 from tokenmill.errors import TokenmillError
 from tokenmill.models.checkpoint import tensor_files
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.ledger import JobFolder
 
@@ -163,23 +164,23 @@ def judge(run: Run, code: int, output: str) -> None:
 
 def check_checkpoints(run: Run, *, min_count: int) -> None:
     """Read every checkpoint that a reader would take for one."""
-    steps = tensor_files.list_steps(run.job.at("progress"))
+    steps = list_steps(run.job.at("progress"))
     run.expect(len(steps) >= min_count, f"checkpoints of steps {steps}")
     for step in steps:
         try:
-            tensor_files.open_folder(tensor_files.step_folder(run.job.at("progress"), step)).verify()
+            tensor_files.open_folder(step_folder(run.job.at("progress"), step)).verify()
         except TokenmillError as error:
             run.expect(False, f"step {step}: {error}")
 
 
 def prepare(run: Run, reference: Run, stack: contextlib.ExitStack) -> None:
     """Set up the case's fault in its folder."""
-    saved = tensor_files.step_folder(reference.job.at("progress"), STEPS)
+    saved = step_folder(reference.job.at("progress"), STEPS)
     if run.case.act == "small_disk":
         size = sum(path.stat().st_size for path in Path(saved).iterdir())
         stack.enter_context(small_disk(Path(run.job.at("progress")), int(1.5 * size)))
     if run.case.act == "foreign_checkpoint":
-        shutil.copytree(saved, tensor_files.step_folder(run.job.at("progress"), STEPS))
+        shutil.copytree(saved, step_folder(run.job.at("progress"), STEPS))
     if run.case.act in ("lost_shard", "cut_shard"):
         code, output, _ = run.start()
         run.expect(code == 1 and "killed" in output, f"the run was not interrupted: {output[-300:]}")
@@ -250,7 +251,7 @@ def run_all(chosen: Sequence[Case], work: Path, *, show: bool) -> list[Row]:
     code, output, _ = reference.start()
     if code:
         sys.exit(f"error: the run without faults ended with {code}: {output}")
-    shutil.copytree(tensor_files.step_folder(reference.job.at("progress"), STEPS), work / "checkpoint")
+    shutil.copytree(step_folder(reference.job.at("progress"), STEPS), work / "checkpoint")
     rows = []
     for number, case in enumerate(chosen):
         if case.act == "small_disk" and os.geteuid() != 0:

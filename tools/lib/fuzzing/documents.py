@@ -9,7 +9,8 @@ from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
 from tokenmill.data.document import to_line
 from tokenmill.data.extraction.fast.text import main_text
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.terms_of_use import robots_txt
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.data.text.encodings import decode_html

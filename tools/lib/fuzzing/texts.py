@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from tools.lib.fuzzing.generators import PROSE, Target, repeat, split_fragments
 
-from tokenmill.data import pipeline
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.dedup import minhash
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.filters.pii import Pii, PiiConfig
@@ -53,8 +53,8 @@ def words(folder: Path) -> Target:
 
 def filters(folder: Path) -> Target:
     """Each filter keeps a document that can be written, or counts it as dropped; MinHash takes any text."""
-    configs = {dataclasses.fields(config)[0].default: config for config in pipeline.BLOCKS}
-    blocks = [pipeline.BLOCKS[configs[kind]](configs[kind]()) for kind in _BLOCKS]
+    configs = {dataclasses.fields(config)[0].default: config for config in BLOCKS}
+    blocks = [BLOCKS[configs[kind]](configs[kind]()) for kind in _BLOCKS]
     hasher = minhash.MinHasher(minhash.SignaturesConfig())
 
     def parse(data: bytes) -> None:

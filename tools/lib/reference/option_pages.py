@@ -17,8 +17,7 @@ from tools.lib.reference.shared_options import OptionGroup, OptionTables, Row
 from tokenmill.cli.editing.docstrings import summarize
 from tokenmill.cli.editing.keys import describe_type, format_default
 from tokenmill.config.values import load_entry
-from tokenmill.data.builtin_blocks import BlockConfig
-from tokenmill.data.pipeline import BLOCKS
+from tokenmill.data.builtin_blocks import BLOCKS, BlockConfig
 from tokenmill.recipes.flags.key_schema import Schema
 
 _LEGEND = "A key without a default must be given."

@@ -29,10 +29,11 @@ from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.kernels.checking.fast_paths import job_scope, turned_off
 from tokenmill.kernels.checking.verdicts import CheckVerdict
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.parallel.mesh import Mesh
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.tokens.shards import ShardWriter
 from tokenmill.tokens.tokenizer import Tokenizer, train

@@ -9,7 +9,7 @@ from tokenmill.alignment.configs import ModelOptions, OfflineConfig
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.preparing.sources import describe_left_out, plan_sources
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.planning.estimate import InputOrigin, JobEstimate, problem_text
 from tokenmill.run_folder.jobs.plan import make_whole_pieces

@@ -22,7 +22,7 @@ from tokenmill.alignment.unread_columns import (
     list_media_columns,
 )
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task

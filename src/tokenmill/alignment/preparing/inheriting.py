@@ -12,7 +12,7 @@ from dataclasses import replace
 from tokenmill.alignment.examples import Kind, read_shared_origin
 from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import FormatError, InputError
 from tokenmill.inference.trained_prompt import PromptChoice, read_defaults
 from tokenmill.models.stored import find_model, load_own_tokenizer, read_model

@@ -19,7 +19,7 @@ from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.config.values import unknown
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.dedup.clusters.stages import Letters, SharedStages, StageMail
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.source_names import find_listed_sources, list_entries, name_listed_sources, name_top
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task

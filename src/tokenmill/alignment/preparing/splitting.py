@@ -30,7 +30,7 @@ from tokenmill.alignment.preparing.encoding import (
     report_notes,
 )
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.task_reading import account_of
 from tokenmill.errors import FormatError, InputError
 from tokenmill.run_folder.jobs.job import Shard, Task

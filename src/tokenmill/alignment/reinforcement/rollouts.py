@@ -59,6 +59,7 @@ from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device, threads
 from tokenmill.parallel.gpu_check import choose_task_device
 from tokenmill.parallel.parts import divide
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -158,9 +159,9 @@ class RolloutQueue:
         Steps that an earlier attempt already has all answers for are skipped.
         """
         folder = self._folder
-        url = tensor_files.step_folder(self._folder.policies, version)
+        url = step_folder(self._folder.policies, version)
         unanswered = self._session.on_first(lambda: [step for step in requests if folder.missing(step)])
-        published = self._session.on_first(lambda: tensor_files.list_steps(folder.policies))
+        published = self._session.on_first(lambda: list_steps(folder.policies))
         if unanswered and version not in published:
             with self._session.task.doing("publishing", f"the export of the policy of step {version}"):
                 write_model(self._session, policy, url, version)
@@ -218,9 +219,9 @@ class RolloutQueue:
         parts = [storage.read_bytes(folder.answers(step, part)) for part in range(options.num_parts)]
         examples = [Example.parse(line) for part in parts for line in part.splitlines()]
         storage.remove(folder.request(step))
-        for version in tensor_files.list_steps(folder.policies, complete=False):
+        for version in list_steps(folder.policies, complete=False):
             if version < step - options.max_staleness:
-                tensor_files.remove(tensor_files.step_folder(folder.policies, version))
+                tensor_files.remove(step_folder(folder.policies, version))
         version = min(example.columns[_VERSION] for example in examples)
         without_version = []
         for example in examples:
@@ -450,7 +451,7 @@ class _Sampler:
             version = request.pop("version")
             if version not in self._policies:
                 self._policies.clear()
-                source = tensor_files.open_folder(tensor_files.step_folder(folder.policies, version))
+                source = tensor_files.open_folder(step_folder(folder.policies, version))
                 self._policies[version] = self._load(source)
             wanted = replace(SampleRequest(**request), environment=self._environment)
             sampled = self._policies[version](wanted, part)  # vLLM reads the policy's files only now

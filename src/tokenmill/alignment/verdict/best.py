@@ -11,7 +11,7 @@ from tokenmill import storage
 from tokenmill.alignment.updater import Updater
 from tokenmill.alignment.weights import write_weights
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.run_folder.files.checkpoint_index import has_index
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, has_index
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_job
@@ -58,7 +58,7 @@ def copy_best(task: Task, checkpoint_url: str, step: int) -> bool:
 
 def is_saved(task: Task, step: int) -> bool:
     """Return whether ``save_best`` has written all weights of a step."""
-    return storage.exists(storage.join(task.progress_url, _folder_name(step), tensor_files.INDEX_NAME))
+    return storage.exists(storage.join(task.progress_url, _folder_name(step), INDEX_NAME))
 
 
 def load_best(task: Task, updater: Updater, step: int) -> None:

@@ -21,9 +21,9 @@ from tokenmill.alignment.verdict.wording import (
     list_doubts,
 )
 from tokenmill.config.values import plain
-from tokenmill.models.checkpoint.tensor_files import State
 from tokenmill.models.tuning import Tuning
 from tokenmill.operations.results import ANSWERS_TITLE, CHANGES_TITLE, VERDICT_TITLE
+from tokenmill.run_folder.files.checkpoint_index import State
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.ledger import JobFolder

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 
 from tokenmill import storage
 from tokenmill.base.installer import upgrade_hint
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import VersionError
 
 _FILE = "repeat.json"
@@ -49,7 +49,7 @@ def recall_options(new_url: str, given: SavedRepeat) -> SavedRepeat:
             got=str(stored["format"]),
             fix=upgrade_hint(),
         )
-    saved = yaml_values.build(SavedRepeat, stored, url)
+    saved = build(SavedRepeat, stored, url)
     options = given
     recalled = []
     if saved.overrides and not given.overrides:

@@ -15,6 +15,7 @@ from typing import Any
 
 from tokenmill.alignment.configs import TuningConfig
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, load_entry
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.files.checkpoint_index import SCHEDULE_COUNTER, State
 from tokenmill.run_folder.files.paths import has_manifest
@@ -44,7 +45,7 @@ class _Course:
 
 def build_config(job: Job) -> Any:
     """Return a job's config as the object that its entry receives."""
-    return yaml_values.build(yaml_values.load_entry(job.entry)[1], job.config, f"job {job.name}")
+    return build(load_entry(job.entry)[1], job.config, f"job {job.name}")
 
 
 def select_loop_options(job: Job) -> LoopOptions | None:
@@ -147,7 +148,7 @@ def _predict_pretraining(job: Job, options: TrainerConfig, state: State, earlier
     if isinstance(config, ContinuedConfig):  # its length is given in tokens or in passes over the data
         earlier_config = build_config(earlier)
         if config.num_tokens and config.num_tokens != earlier_config.num_tokens:
-            recorded_batches = yaml_values.build(TrainerConfig, chosen, "").batches
+            recorded_batches = build(TrainerConfig, chosen, "").batches
             chosen["num_steps"] = recorded_batches.num_steps(config.num_tokens)
         elif config.num_passes != earlier_config.num_passes:
             chosen["num_steps"] = math.ceil(

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from tokenmill import storage
 from tokenmill.api.options import print_warning
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.errors import FixScope, MissingExtraError, TokenmillError
 from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.graph import Node, lay_out
@@ -168,7 +168,7 @@ def _check_job(
     from tokenmill.alignment.preparing.inheriting import describe_inherited, inherit
 
     job = node.job
-    options = yaml_values.build(PrepareConfig, job.config, f"jobs.{job.name}.config")
+    options = build(PrepareConfig, job.config, f"jobs.{job.name}.config")
     files = input_files(node.sources["rows"], "rows")
     is_sample = sum(file.num_bytes for file in files) > _MAX_BYTES
     # For a large input, read only a sample, hold out nothing, and tolerate more malformed rows.

@@ -22,6 +22,7 @@ from tokenmill.cli.editing.keys import DescribedKey, list_recipe_keys
 from tokenmill.cli.editing.schemas import load_schema
 from tokenmill.cli.editing.shells import CompletedWord
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.references.named_files import named_files
 from tokenmill.recipes.flags.declared import list_flags, name_input_flags
@@ -215,7 +216,7 @@ def _find_recipe_flags(line: _Line) -> dict[str, Any]:
     if line.command not in ("run", "plan", "resume"):
         return {}
     try:
-        outline = RecipeOutline(yaml_values.Values(_read_recipe(line), yaml_values.Place("")))
+        outline = RecipeOutline(yaml_values.Values(_read_recipe(line), Place("")))
         flags: dict[str, Any] = {flag: [] for flag in list_flags(outline)}
     except (TokenmillError, OSError):  # the command itself will say what is wrong
         return {}

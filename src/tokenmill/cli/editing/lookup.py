@@ -11,6 +11,7 @@ from tokenmill.cli.editing.keys import DescribedKey, list_keys, list_recipe_keys
 from tokenmill.cli.editing.schema_builder import SchemaBuilder
 from tokenmill.cli.editing.schemas import load_schema
 from tokenmill.config import yaml_values
+from tokenmill.config.values import load_entry, unknown
 from tokenmill.data.filters.custom import find_class
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.draft import RecipeDraft, is_shipped
@@ -65,7 +66,7 @@ def look_up_part(name: str, part: str) -> KeyListing:
     if not keys:
         known_names = _list_similar_names(all_keys, part, job_name if job else None)
         what = "key" if job else "job or section"
-        raise yaml_values.unknown(what, part, known_names, f"tokenmill fields {name}")
+        raise unknown(what, part, known_names, f"tokenmill fields {name}")
 
     notes = [f"Change a value with `tokenmill run {shlex.quote(name)} --set KEY=VALUE`."]
     if _shows_computed_options(recipe, keys):
@@ -198,7 +199,7 @@ def _add_custom_classes(schema: Schema, job: Mapping[str, Any], where: str) -> N
     # A name that starts with "${" is an interpolation, which cannot be imported.
     is_shipped_entry = ("entry", entry) in read_cases(definitions["Job"])
     if not is_shipped_entry and not entry.startswith("${"):
-        config_class = yaml_values.load_entry(entry, where)[1]
+        config_class = load_entry(entry, where)[1]
         config_schema = builder.build(config_class)
         case = build_case("entry", [entry], {"properties": {"config": config_schema}})
         definitions["Job"]["allOf"].append(case)

@@ -10,8 +10,9 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace
 
 from tokenmill.data.document import Document
+from tokenmill.data.formats.account import Account
 from tokenmill.data.heldout import is_chosen
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.task_reading import account_of
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.listing.file_formats import is_splittable

@@ -10,7 +10,8 @@ from typing import Literal
 
 from tokenmill import storage
 from tokenmill.config.values import added, check_range
-from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.vocabulary.bpe import train_tokenizer
 from tokenmill.data.vocabulary.text_sample import TextSample
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from tokenmill.alignment.configs import ModelOptions
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
-from tokenmill.config import yaml_values
+from tokenmill.config.values import plain
 from tokenmill.doctor.recipe.config import AlignmentJob, CheckPlan, JobCheckConfig
 from tokenmill.doctor.recipe.job import run
 from tokenmill.errors import ConfigError, FixScope
@@ -65,7 +65,7 @@ def plan_checks(
         gang = Job(
             name=job.name,
             entry=f"{run.__module__}.{run.__name__}",
-            config=yaml_values.plain(replace(check, started=doctor.config["started"])),
+            config=plain(replace(check, started=doctor.config["started"])),
             layout="gang",
             sharding=Sharding(mode="whole"),
             resources=_gang_resources(job, check, doctor.resources),

@@ -12,10 +12,11 @@ from torch import Tensor
 
 from tokenmill.alignment.examples import Answer, Example
 from tokenmill.config.values import plain
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
 from tokenmill.models.parameters import draw_box
 from tokenmill.models.transformer import Transformer
 from tokenmill.models.transformer_config import TransformerConfig
+from tokenmill.run_folder.files.checkpoint_index import State
 
 _NUM_WINDOWS = 1 << 20
 _DOCUMENTS_PER_WINDOW = 3

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.data.flat_tables.writing import SHEET_FORMATS
 from tokenmill.errors import TokenmillError
 from tokenmill.evaluation.analysis.item_table import ScoredItem

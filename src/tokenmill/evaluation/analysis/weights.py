@@ -27,9 +27,10 @@ from tokenmill.inference.generation.sequences import TextRequest
 from tokenmill.inference.loading import load_model
 from tokenmill.inference.quantization.quantised import kept_bytes
 from tokenmill.inference.requests import Ids, ScoreRequest
-from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, open_pieces
+from tokenmill.models.checkpoint.tensor_files import open_pieces
 from tokenmill.models.stored import find_model
 from tokenmill.parallel.devices import threads
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.files import load_tokenizer

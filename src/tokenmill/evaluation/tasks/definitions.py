@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill.base.extras import optional
-from tokenmill.config.values import Place, unknown
-from tokenmill.config.yaml_values import build, load_yaml
+from tokenmill.config.values import Place, build, unknown
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.grading.program_tests import LAYOUTS, tests_as_text

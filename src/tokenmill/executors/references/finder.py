@@ -18,7 +18,7 @@ from typing import Any
 
 import tokenmill
 from tokenmill import storage
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError, NetworkError
 from tokenmill.executors.references.data_names import is_dataset_name, resolve_dataset
 from tokenmill.executors.references.other_runs import FormatOption, find_result, refuse_mixed, result_named

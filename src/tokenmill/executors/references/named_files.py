@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tokenmill import storage
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.jobs.hardware import Hardware
@@ -29,7 +30,7 @@ def find(what: str, name: str, folder: str) -> str:
     for parent in _folders(folder):
         if (parent / f"{name}.yaml").is_file():
             return str(parent / f"{name}.yaml")
-    error = yaml_values.unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
+    error = unknown(what, name, named_files(folder), " and ".join(map(str, _folders(folder))))
     # If the error for an unknown site suggests nothing, explain how to create a site file.
     if what != "site" or error.fix:
         raise error
@@ -64,7 +65,7 @@ def load_hardware(name: str) -> Hardware:
         ConfigError: there is no such file, or it has a wrong key or value.
     """
     values = yaml_values.load_yaml(find("hardware", name, "configs/hardware"))
-    hardware = yaml_values.build(Hardware, values.mapping, values.place)
+    hardware = build(Hardware, values.mapping, values.place)
     try:
         hardware.check()
     except ConfigError as error:

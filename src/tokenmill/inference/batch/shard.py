@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import Samples
 from tokenmill.data.document import Document
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.writers import PortWriter
 from tokenmill.errors import InputError

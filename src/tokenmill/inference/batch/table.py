@@ -10,7 +10,8 @@ from itertools import islice
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import Document
 from tokenmill.data.folder import find_whole_input
-from tokenmill.data.readers import Account, number_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import number_documents
 from tokenmill.data.row_layout import find_free_name
 from tokenmill.data.task_reading import reads_given_table
 from tokenmill.inference.batch.config import BatchConfig

@@ -33,7 +33,8 @@ from tokenmill.inference.speculative.mtp import load_mtp_draft
 from tokenmill.inference.speculative.speculation import DraftSample, DraftTokens
 from tokenmill.kernels.cpu.panel_products import INT6, has_panel_kernels
 from tokenmill.kernels.packed_products import KINDS
-from tokenmill.models.checkpoint.tensor_files import INDEX_NAME, Checkpoint, open_folder
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, open_folder
+from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
 NGRAM = "ngram"

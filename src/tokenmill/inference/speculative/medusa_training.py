@@ -26,9 +26,10 @@ from tokenmill.inference.loading import checkpoint_engine
 from tokenmill.inference.speculative.medusa import PREFIX, MedusaHeads
 from tokenmill.kernels.adamw import AdamWConstants, Tensors, update_together
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.origins import check_model_inputs
 from tokenmill.parallel.devices import threads
+from tokenmill.run_folder.files.checkpoint_index import State, list_steps, step_folder
 from tokenmill.run_folder.jobs.job import Task, TaskStopped
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.tokens.shards import TokenShard, open_shards
@@ -173,7 +174,7 @@ class _Training:
                 self._save(step)
             if is_stopped and step < config.num_steps:
                 raise TaskStopped
-        saved = tensor_files.open_folder(tensor_files.step_folder(self._folder, step))
+        saved = tensor_files.open_folder(step_folder(self._folder, step))
         for name, url in saved.files.items():
             task.adopt(url, f"heads/{name}", sha256=saved.sha256_of(name))
         columns = ("head", "tokens ahead", "accuracy")
@@ -229,22 +230,22 @@ class _Training:
         if step < self._config.num_steps:
             for kind, values in self._moments.items():
                 tensors |= {f"{kind}.{name}": value for name, value in values.items()}
-        folder = tensor_files.step_folder(self._folder, step)
+        folder = step_folder(self._folder, step)
         tokens_per_step = self._config.batch_size * self._config.seq_len
         sizes = {"num_heads": self._config.num_heads, "hidden_size": self._model.config.hidden_size}
         boxes = {name: Box.whole(value.cpu()) for name, value in tensors.items()}
         state = State(step=step, consumed_tokens=step * tokens_per_step, model=sizes, extra={})
         tensor_files.write_index(folder, state, [tensor_files.write_shard(folder, 0, boxes)])
-        for saved_step in tensor_files.list_steps(self._folder):
+        for saved_step in list_steps(self._folder):
             if saved_step != step:
-                tensor_files.remove(tensor_files.step_folder(self._folder, saved_step))
+                tensor_files.remove(step_folder(self._folder, saved_step))
 
     def _restore(self) -> int:
         """Load the newest checkpoint and return its step, or return 0 if there is none."""
-        steps = tensor_files.list_steps(self._folder)
+        steps = list_steps(self._folder)
         if not steps:
             return 0
-        saved = tensor_files.open_folder(tensor_files.step_folder(self._folder, steps[-1]))
+        saved = tensor_files.open_folder(step_folder(self._folder, steps[-1]))
         self._heads.load_state_dict(saved.tensors(PREFIX))
         if steps[-1] < self._config.num_steps:
             for kind, values in self._moments.items():

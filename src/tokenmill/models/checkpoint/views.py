@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from tokenmill.errors import FormatError
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint, Shape
+from tokenmill.run_folder.files.checkpoint_index import State
 
 
 @dataclass(frozen=True, kw_only=True)

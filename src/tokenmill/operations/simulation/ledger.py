@@ -16,8 +16,9 @@ from tokenmill.run_folder.evidence.records import (
 from tokenmill.run_folder.files.commits import PER_SEGMENT
 from tokenmill.run_folder.files.heartbeats import HeartbeatFiles, HeartbeatSender
 from tokenmill.run_folder.files.layout import FileLayout
+from tokenmill.run_folder.job_records import FORMAT
 from tokenmill.run_folder.jobs.plan import Plan
-from tokenmill.run_folder.ledger import FORMAT, JobFolder
+from tokenmill.run_folder.ledger import JobFolder
 
 
 class _SimulatedHeartbeats(HeartbeatFiles):

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import tokenmill
-from tokenmill.config.yaml_values import plain
+from tokenmill.config.values import plain
 from tokenmill.operations.report_sections.parts import tiles
 from tokenmill.operations.simulation import tables
 from tokenmill.operations.simulation.compare import Variant

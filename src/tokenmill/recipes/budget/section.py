@@ -12,8 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, build, load_entry, plain
 from tokenmill.errors import ConfigError
 from tokenmill.evaluation.tasks.suites import SUITES
 from tokenmill.executors.references.finder import InputFinder
@@ -83,7 +82,7 @@ def apply_budget(draft: RecipeDraft) -> RecipeDraft:
         InputError: the documents do not exist.
     """
     place = draft.place
-    budget = yaml_values.build(BudgetConfig, draft.budget or {}, place.at("budget"))
+    budget = build(BudgetConfig, draft.budget or {}, place.at("budget"))
     if draft.need_inputs and not draft.inputs.get(_PREFERENCES):
         draft = _without_preferences(draft)
     roles = {name: _role(draft, name) for name in draft.jobs}
@@ -173,7 +172,7 @@ def _fit_to_entry(options: Mapping[str, Any], job: JobValues, place: Place) -> t
     """
     if not options:
         return {}, []
-    function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
+    function, cls = load_entry(str(job.get("entry")), str(place.at("entry")))
     field = role_of(function).config_at
     options_type = typing.get_type_hints(cls).get(field) if field else cls
     known: set[str] = set()
@@ -262,8 +261,8 @@ def _find_input_kind(draft: RecipeDraft, job: str) -> InputKind | None:
 
 def _page_seconds(job: JobValues, place: Place) -> float:
     """Return the CPU seconds that a job takes for a GB of compressed pages."""
-    function, cls = yaml_values.load_entry(str(job.get("entry")), str(place.at("entry")))
-    config = yaml_values.build(cls, job.get("config") or {}, place.at("config"))
+    function, cls = load_entry(str(job.get("entry")), str(place.at("entry")))
+    config = build(cls, job.get("config") or {}, place.at("config"))
     workload = workload_of(function, config)
     return workload.seconds_per_gb if workload else 0.0
 
@@ -342,7 +341,7 @@ class _Sizes:
                 "report_text_bytes": split.tokenizer_bytes // 50,
             },
             "tokens": {"heldout_share": rounded(min(0.1, heldout_share))},
-            "size": yaml_values.plain(split.sizing),
+            "size": plain(split.sizing),
             "examples": {"max_tokens": seq_len, "max_total_tokens": split.sft_tokens},
             "sft": self._tuning_options(split.sft_tokens, sft_rate),
             "pairs": {"max_tokens": seq_len, "max_total_tokens": split.dpo_tokens},

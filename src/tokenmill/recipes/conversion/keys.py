@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from tokenmill.config.yaml_values import Path, Place
+from tokenmill.config.values import Path, Place
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.datasets import Dataset
 

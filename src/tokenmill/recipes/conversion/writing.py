@@ -10,7 +10,9 @@ from typing import Any
 
 import yaml
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.conversion.keys import Conversion, Section
 from tokenmill.recipes.conversion.nanotron import convert_nanotron
@@ -33,7 +35,7 @@ def convert_config(url: str, *, num_gpus: int | None = None, trainer: str | None
     Raises:
         ConfigError: the file is no such config, one of its values is wrong, or an option is missing.
     """
-    repeated: list[yaml_values.Path] = []
+    repeated: list[config_values.Path] = []
     values = yaml_values.load_yaml(url, repeated=repeated)
     root = Section({str(key): value for key, value in values.mapping.items()}, values.place)
     result = _convert_root(root, num_gpus, trainer)
@@ -131,7 +133,7 @@ def format_recipe(result: Conversion, name: str) -> str:
         text += "\n" + yaml.serialize(node, width=2 * _WIDTH, allow_unicode=True)
     source = result.config.place.source
     values = yaml_values.Values(
-        yaml_values.parse_yaml(text, source).mapping, yaml_values.Place(f"the recipe for {source}")
+        yaml_values.parse_yaml(text, source).mapping, Place(f"the recipe for {source}")
     )
     # Loading would open local inputs, so their paths are removed. Only the values are checked here.
     values.mapping["inputs"] |= {key: None for key, paths in result.inputs.items() if paths}

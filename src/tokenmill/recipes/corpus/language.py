@@ -18,8 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, build, plain
 from tokenmill.data import fineweb2
 from tokenmill.data.classifiers import language_id
 from tokenmill.data.classifiers.fasttext_model import read_labels
@@ -229,7 +228,7 @@ def _configure_identifier(draft: RecipeDraft, block: _Block, labels: Mapping[str
 
 def _refuse_added_languages(block: _Block, labels: Mapping[str, NamedLanguage]) -> None:
     """Raise ConfigError if ``--set`` makes a block keep a language for which no filter is adapted."""
-    typed = yaml_values.build(LanguageConfig, block.values, block.place).languages
+    typed = build(LanguageConfig, block.values, block.place).languages
     wanted_codes = set(map(language_code, labels))
     added = [label for label in typed if language_code(label) not in wanted_codes]
     if added:
@@ -300,7 +299,7 @@ def _refuse_lost_languages(
     """
     if not _uses_lid176(draft, block) or _has_own_threshold(block):
         return
-    yaml_values.build(LanguageConfig, values, block.place)  # rejects values of a wrong type
+    build(LanguageConfig, values, block.place)  # rejects values of a wrong type
     for label, language in labels.items():
         measurement = read_measurements().get(language.code)
         is_filtered = label in values["languages"] and label not in block.values.get("thresholds", ())
@@ -340,7 +339,7 @@ def _with_rules(
 ) -> RecipeDraft:
     """Replace a group of consecutive quality filters with the filters for the wanted languages."""
     for block in filters:  # validate now, so that an error names the block where the user wrote it
-        yaml_values.build(_find_config_class(block), block.values, block.place)
+        build(_find_config_class(block), block.values, block.place)
     written = [dict(block.values) for block in filters]
     has_english = any(language.code == ENGLISH for language in labels.values())
     filters_by_label = {}
@@ -378,7 +377,7 @@ def _find_config_class(block: _Block) -> type:
 
 def _choose_filters(filters: Sequence[_Block], language: NamedLanguage, has_english: bool) -> list[_Values]:
     """Return the recipe's quality filters with FineWeb2's options for a language, in FineWeb2's order."""
-    published = {config.kind: yaml_values.plain(config) for config in fineweb2.choose_filters(language.code)}
+    published = {config.kind: plain(config) for config in fineweb2.choose_filters(language.code)}
     chosen = [
         _merge(values, block) for kind, values in published.items() for block in filters if block.kind == kind
     ]
@@ -395,7 +394,7 @@ def _choose_filters(filters: Sequence[_Block], language: NamedLanguage, has_engl
 
 def _merge(published: _Values, block: _Block) -> _Values:
     """Return FineWeb2's options for a filter, overridden by those from the recipe or from ``--set``."""
-    defaults = yaml_values.plain(_find_config_class(block)())
+    defaults = plain(_find_config_class(block)())
     tuned_keys = {key for key in published if published[key] != defaults[key]} - {"language"}
     if tuned_keys <= block.values.keys():  # no threshold is left that needs FineWeb2's word splitter
         return dict(block.values)

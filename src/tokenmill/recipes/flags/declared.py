@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tokenmill.config import yaml_values
+from tokenmill.config.values import build, nearest
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.outline import RecipeOutline
 from tokenmill.recipes.flags.short_keys import expand_overrides
@@ -70,13 +71,13 @@ def read_options(values: yaml_values.Values) -> dict[str, RecipeOption | None]:
     Raises:
         ConfigError: the section is malformed, has a name twice, or names an unknown standard option.
     """
-    section = yaml_values.build(_OptionsSection, {"options": values.mapping.get("options")}, values.place)
+    section = build(_OptionsSection, {"options": values.mapping.get("options")}, values.place)
     options: dict[str, RecipeOption | None] = {}
     for index, item in enumerate(section.options or ()):
         where = str(values.place.at("options", index))
         name = find_standard_name(item) if isinstance(item, str) else item.name.replace("_", "-")
         if isinstance(item, str) and name not in STANDARD_OPTIONS:
-            near = yaml_values.nearest(item, STANDARD_OPTIONS)
+            near = nearest(item, STANDARD_OPTIONS)
             raise ConfigError(
                 f"{item!r} is not a standard option",
                 where=where,

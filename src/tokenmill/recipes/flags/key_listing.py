@@ -9,7 +9,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from tokenmill.config import yaml_values
+from tokenmill.config import values
+from tokenmill.config.values import load_entry
 from tokenmill.recipes.flags.key_schema import Schema, TypeSchemaBuilder
 from tokenmill.recipes.flags.key_walking import ABSENT, walk_keys
 from tokenmill.run_folder.jobs.job import Job
@@ -21,7 +22,7 @@ _JOB_SECTIONS = ("resources", "sharding", "tolerance")
 class OptionKey:
     """A key of a recipe that can be given a value."""
 
-    path: yaml_values.Path
+    path: values.Path
     is_written: bool
     """Whether the recipe has a value for this key."""
     is_open: bool = False
@@ -38,16 +39,14 @@ def find_job_keys(name: str, job: Mapping[str, Any], *, references: bool = False
         MissingExtraError: the entry needs a package that is not installed.
     """
     entry = str(job.get("entry"))
-    cls = None if _is_reference(entry) else yaml_values.load_entry(entry, f"jobs.{name}.entry")[1]
+    cls = None if _is_reference(entry) else load_entry(entry, f"jobs.{name}.entry")[1]
     yield from find_keys(cls, job.get("config"), ("jobs", name, "config"), references=references)
     hints = typing.get_type_hints(Job)
     for section in _JOB_SECTIONS:
         yield from find_keys(hints[section], job.get(section), ("jobs", name, section), references=references)
 
 
-def find_keys(
-    hint: Any, written: Any, path: yaml_values.Path, *, references: bool = False
-) -> Iterator[OptionKey]:
+def find_keys(hint: Any, written: Any, path: values.Path, *, references: bool = False) -> Iterator[OptionKey]:
     """Yield the key ``path`` and all keys below it.
 
     ``hint`` is the key's type, and ``written`` is its value in the recipe, or None if it has none.

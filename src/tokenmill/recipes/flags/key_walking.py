@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tokenmill.config import yaml_values
+from tokenmill.config import values
+from tokenmill.config.values import nearest
 from tokenmill.recipes.flags.key_schema import Schema, read_cases, referred_name
 
 ABSENT: Any = object()
@@ -21,12 +22,12 @@ _MAX_DEPTH = 10
 class SchemaKey:
     """A key that ``--set`` takes."""
 
-    path: yaml_values.Path
+    path: values.Path
     schema: Schema
     value: Any
     """The written value, or ``ABSENT``."""
     is_innermost: bool
-    part_of: yaml_values.Path
+    part_of: values.Path
     """The path of the outermost optional config above this key that is turned off, or an empty path."""
 
     @property
@@ -51,8 +52,8 @@ def walk_keys(
     schema: Schema,
     definitions: Schema,
     value: Any = ABSENT,
-    path: yaml_values.Path = (),
-    part_of: yaml_values.Path = (),
+    path: values.Path = (),
+    part_of: values.Path = (),
 ) -> Iterator[SchemaKey]:
     """Yield the key at ``path``, and then all keys below it.
 
@@ -101,7 +102,7 @@ def _find_other_field(mapping: Schema, key: str) -> Schema:
     """Return the schema of a written key that is not a field: a user-chosen name, or a mistake."""
     others = mapping.get("additionalProperties", {})
     if others is False and "patternProperties" not in mapping:
-        near = yaml_values.nearest(key, mapping["properties"])
+        near = nearest(key, mapping["properties"])
         return {"description": f"Unknown key; {near}" if near else "Unknown key."}
     return others or {}
 

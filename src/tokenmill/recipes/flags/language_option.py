@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.config import yaml_values
+from tokenmill.config import values, yaml_values
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.references.named_files import named_files
@@ -12,7 +12,7 @@ from tokenmill.recipes.overrides import LANGUAGE_KEY
 
 
 def refuse_missing_language_option(
-    recipe: object, path: yaml_values.Path, matches: Sequence[yaml_values.Path], override: Override
+    recipe: object, path: values.Path, matches: Sequence[values.Path], override: Override
 ) -> None:
     """Raise ConfigError if the short key ``language`` would give language codes to the block ``language``.
 

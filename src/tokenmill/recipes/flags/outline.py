@@ -7,6 +7,7 @@ import functools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
@@ -46,7 +47,7 @@ class RecipeOutline:
         written = read_mapping(values.mapping, "jobs")
         self.jobs = {name: job for name, job in written.items() if isinstance(job, Mapping)}
         self.optional_jobs = [name for name, job in self.jobs.items() if is_optional(job)]
-        self._keys_by_job: dict[str, dict[yaml_values.Path, OptionKey]] = {}
+        self._keys_by_job: dict[str, dict[config_values.Path, OptionKey]] = {}
 
     @property
     def model_input(self) -> str:
@@ -81,24 +82,24 @@ class RecipeOutline:
         return JobKind(role=role.name, config_at=role.config_at)
 
     @functools.cached_property
-    def keys(self) -> dict[yaml_values.Path, OptionKey]:
+    def keys(self) -> dict[config_values.Path, OptionKey]:
         """The keys of all jobs, and of the sections that have options."""
         of_jobs = {path: key for name in self.jobs for path, key in self._list_job_keys(name).items()}
         return of_jobs | self._section_keys
 
-    def find_key(self, path: yaml_values.Path) -> OptionKey | None:
+    def find_key(self, path: config_values.Path) -> OptionKey | None:
         """Return one of ``keys``, or None. Only the entry of the key's own job is imported."""
         is_of_job = len(path) > 1 and path[0] == "jobs" and self._find_job(path[1]) is not None
         return (self._list_job_keys(path[1]) if is_of_job else self._section_keys).get(path)
 
-    def _list_job_keys(self, job: str) -> dict[yaml_values.Path, OptionKey]:
+    def _list_job_keys(self, job: str) -> dict[config_values.Path, OptionKey]:
         if job not in self._keys_by_job:
             keys = find_job_keys(job, self._find_job(job) or {})
             self._keys_by_job[job] = {key.path: key for key in keys}
         return self._keys_by_job[job]
 
     @functools.cached_property
-    def _section_keys(self) -> dict[yaml_values.Path, OptionKey]:
+    def _section_keys(self) -> dict[config_values.Path, OptionKey]:
         keys = list(find_keys(TrackingConfig, None, ("tracking",)))
         sections = {"benchmarks": BenchmarksConfig, "budget": BudgetConfig, "language": str | tuple[str, ...]}
         for name, hint in sections.items():
@@ -129,7 +130,7 @@ class RecipeOutline:
             return [name for name, kind in self.kinds.items() if kind.is_training]
         return [name for name, kind in self.kinds.items() if role in ("*", kind.role)]
 
-    def find_targets(self, option: StandardOption, only: Collection[str] = ()) -> list[yaml_values.Path]:
+    def find_targets(self, option: StandardOption, only: Collection[str] = ()) -> list[config_values.Path]:
         """Return the keys that a standard option sets in this recipe.
 
         If the option fits several jobs and some of them are in ``only``, just those are used.
@@ -146,14 +147,14 @@ class RecipeOutline:
                 return found
         return []
 
-    def is_written(self, path: yaml_values.Path) -> bool:
+    def is_written(self, path: config_values.Path) -> bool:
         """Return whether the recipe has a value for a key."""
         mapping: Mapping[str, Any] = self.values.mapping
         for key in path[:-1]:
             mapping = read_mapping(mapping, key)
         return path[-1] in mapping
 
-    def _find_in_job(self, job: str, names: Sequence[str]) -> yaml_values.Path:
+    def _find_in_job(self, job: str, names: Sequence[str]) -> config_values.Path:
         """Return the path of the first of ``names`` that is an option of a job, or an empty path.
 
         A name that ends in ``?`` matches only if the recipe has a value for it.

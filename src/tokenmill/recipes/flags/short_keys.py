@@ -17,8 +17,10 @@ import shlex
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
+from tokenmill.config.values import unknown
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
@@ -56,7 +58,7 @@ def expand_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> li
         prefix = path[:1] if _is_swept(path) else ()
         sweep_options = _names(SweepOptions)
         if prefix and len(path) == 2 and difflib.get_close_matches(path[1], sweep_options, n=1, cutoff=0.9):
-            raise yaml_values.unknown("option of a sweep", path[1], sweep_options, override.origin)
+            raise unknown("option of a sweep", path[1], sweep_options, override.origin)
         full = prefix + _expand(values, path[len(prefix) :], override)
         expanded.append(override.with_path(full))
         # This override may add a block whose option a later override names.
@@ -96,12 +98,12 @@ def find_model_input(inputs: Collection[str]) -> str:
     return next((name for name in MODEL_INPUTS if name in inputs), "model")
 
 
-def _is_swept(path: yaml_values.Path) -> bool:
+def _is_swept(path: config_values.Path) -> bool:
     """Return whether a key is one that ``--sweep`` varies, and not an option of the sweep."""
     return path[0] == "sweep" and len(path) > 1 and path[1] not in _names(SweepOptions)
 
 
-def _expand(values: yaml_values.Values, path: yaml_values.Path, override: Override) -> yaml_values.Path:
+def _expand(values: yaml_values.Values, path: config_values.Path, override: Override) -> config_values.Path:
     """Return the full key for ``path``, which may be short."""
     outline = RecipeOutline(values)
     inputs = outline.inputs
@@ -144,8 +146,8 @@ def _expand(values: yaml_values.Values, path: yaml_values.Path, override: Overri
 
 
 def _find_standard_key(
-    outline: RecipeOutline, keys: Sequence[OptionKey], path: yaml_values.Path, override: Override
-) -> yaml_values.Path:
+    outline: RecipeOutline, keys: Sequence[OptionKey], path: config_values.Path, override: Override
+) -> config_values.Path:
     """Return the key that the name of a standard option, such as TRL's ``max_length``, means.
 
     The path is empty if the name is not a standard option, or if it matches a key as it is.
@@ -180,8 +182,8 @@ def _find_standard_key(
 
 
 def _choose_full_key(
-    outline: RecipeOutline, keys: Sequence[OptionKey], path: yaml_values.Path, override: Override
-) -> yaml_values.Path:
+    outline: RecipeOutline, keys: Sequence[OptionKey], path: config_values.Path, override: Override
+) -> config_values.Path:
     """Return the one full key that the short key ``path`` matches, or raise ConfigError."""
     keys = sorted(keys, key=lambda key: (not key.is_written, len(key.path)))  # the likely ones first
     matches = [key.path for key in keys if _matches_short_key(path, key.path)]
@@ -208,7 +210,7 @@ def _choose_full_key(
         )
     is_known = any(path[0] in key.path for key in keys)
     if not is_known and difflib.get_close_matches(path[0], RECIPE_KEYS, 1, 0.8):
-        raise yaml_values.unknown("key", path[0], RECIPE_KEYS, _as_typed(override))
+        raise unknown("key", path[0], RECIPE_KEYS, _as_typed(override))
     similar_keys = _find_similar_keys(keys, path)
     raise ConfigError(
         f"unknown key {'.'.join(path)!r}",
@@ -224,14 +226,14 @@ def _choose_full_key(
     )
 
 
-def _matches_short_key(short: yaml_values.Path, full: yaml_values.Path) -> bool:
+def _matches_short_key(short: config_values.Path, full: config_values.Path) -> bool:
     """Return whether a short key has a full key's last part, and some of its other parts in order."""
     # `in` consumes the iterator, so the parts must occur in this order.
     remaining = iter(full[:-1])
     return full[-1] in _SYNONYMS.get(short[-1], short[-1:]) and all(part in remaining for part in short[:-1])
 
 
-def _find_similar_keys(keys: Sequence[OptionKey], path: yaml_values.Path) -> list[yaml_values.Path]:
+def _find_similar_keys(keys: Sequence[OptionKey], path: config_values.Path) -> list[config_values.Path]:
     """Return up to three full keys that a misspelt or abbreviated key may mean."""
     word = path[-1].replace("-", "_").removesuffix("_limit")
     inputs = {key.path[-1] for key in keys if key.path[0] == "inputs"}
@@ -251,7 +253,7 @@ def _names(cls: type[Any]) -> list[str]:
     return [item.name for item in dataclasses.fields(cls)]
 
 
-def _as_typed(override: Override, other: yaml_values.Path = ()) -> str:
+def _as_typed(override: Override, other: config_values.Path = ()) -> str:
     """Format an override as a command-line option, with the key ``other`` if that is given."""
     path = override.path
     if _is_swept(path) and isinstance(override.value, list):

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tokenmill import storage
-from tokenmill.config import yaml_values
+from tokenmill.config import values, yaml_values
 from tokenmill.executors.references.shell_paths import expand_local_path
 from tokenmill.recipes.flags.typed import TypedFlag
 
 
-def assign_text_columns(flag: TypedFlag, text_keys: Sequence[yaml_values.Path]) -> list[yaml_values.Override]:
+def assign_text_columns(flag: TypedFlag, text_keys: Sequence[values.Path]) -> list[yaml_values.Override]:
     """Return the overrides that make readers take their text from several columns.
 
     ``text_keys`` are the paths of the readers' ``text_key`` options. The other columns go to

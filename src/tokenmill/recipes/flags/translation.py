@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.yaml_values import Override
@@ -478,7 +479,7 @@ class _Translator:
         return expand_overrides(self.outline.values, option.list_overrides()) if flag.read_switch() else []
 
     def _translate_standard(
-        self, name: str, flag: TypedFlag, targets: Sequence[yaml_values.Path], jobs: Sequence[str]
+        self, name: str, flag: TypedFlag, targets: Sequence[config_values.Path], jobs: Sequence[str]
     ) -> list[Override]:
         """Return the overrides of a standard option, given the keys that it sets in this recipe."""
         option = STANDARD_OPTIONS[name]
@@ -516,7 +517,7 @@ class _Translator:
             overrides += self.translate(option.implies, TypedFlag(option.implies), jobs)
         return overrides
 
-    def _drop_chunks(self, schedule: yaml_values.Path) -> list[Override]:
+    def _drop_chunks(self, schedule: config_values.Path) -> list[Override]:
         """Return an override that resets the recipe's ``chunks_per_rank`` for a non-interleaved schedule."""
         path = (*schedule[:-1], "chunks_per_rank")
         is_typed = any(name.endswith("chunks-per-rank") for name in self.flags)
@@ -524,13 +525,13 @@ class _Translator:
             [Override.from_value(".".join(path), 1)] if self.outline.is_written(path) and not is_typed else []
         )
 
-    def _expand(self, key: str, flag: TypedFlag) -> yaml_values.Path:
+    def _expand(self, key: str, flag: TypedFlag) -> config_values.Path:
         """Expand a short key to its full path. The flag's value is used only in error messages."""
         text = " ".join(flag.words) or "true"
         override = Override(Override.from_value(key, None).path, text, text, is_merge=False)
         return expand_overrides(self.outline.values, [override])[0].path
 
-    def _assign(self, path: yaml_values.Path, flag: TypedFlag) -> Override:
+    def _assign(self, path: config_values.Path, flag: TypedFlag) -> Override:
         """Return the override that gives a flag's value, parsed for the key's type, to the key ``path``."""
         value: Any
         if path[0] == "inputs":
@@ -606,7 +607,7 @@ class _Translator:
         return f"{usual}, and `tokenmill fields {recipe} JOB` all options of a job ({', '.join(jobs)})"
 
 
-def _is_advised_against(name: str, path: yaml_values.Path) -> bool:
+def _is_advised_against(name: str, path: config_values.Path) -> bool:
     """Return whether a flag for which there is advice has matched a key nested inside another option."""
     return bool(find_advice(name)) and len(path) > len(("jobs", "JOB", "config", "OPTION"))
 

@@ -7,6 +7,7 @@ out.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
 from tokenmill.run_folder.jobs.job import Recipe
 
@@ -17,14 +18,14 @@ def find_origin(recipe: Recipe, job: str) -> str:
     return swept.origin if swept else job
 
 
-def has_value(values: Any, path: yaml_values.Path) -> bool:
+def has_value(values: Any, path: config_values.Path) -> bool:
     """Return whether nested mappings have a value other than None at the keys of ``path``."""
     for key in path:
         values = values.get(key) if isinstance(values, Mapping) else None
     return values is not None
 
 
-def is_overridden(recipe: Recipe, job: str, key: yaml_values.Path, overrides: Sequence[str]) -> bool:
+def is_overridden(recipe: Recipe, job: str, key: config_values.Path, overrides: Sequence[str]) -> bool:
     """Return whether an override or the sweep sets a job's key, directly or as part of a mapping."""
     parsed_overrides = yaml_values.parse_overrides(overrides)
     if recipe.sweep and job in recipe.sweep.jobs:  # the record of a sweep has its values as text
@@ -35,7 +36,7 @@ def is_overridden(recipe: Recipe, job: str, key: yaml_values.Path, overrides: Se
     return any(_sets_key(override, path) for override in parsed_overrides for path in paths)
 
 
-def _sets_key(override: yaml_values.Override, path: yaml_values.Path) -> bool:
+def _sets_key(override: yaml_values.Override, path: config_values.Path) -> bool:
     """Return whether an override sets the key ``path``, or sets a mapping above it that contains the key."""
     depth = len(override.path)
     return override.path == path[:depth] and has_value(override.value, path[depth:])

@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Override, Place
+from tokenmill.config import values, yaml_values
+from tokenmill.config.values import Place
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import InputError
 from tokenmill.executors.references.data_names import resolve_dataset
 from tokenmill.executors.references.finder import input_home
@@ -84,7 +85,7 @@ def _expand_override(override: Override, jobs: Jobs) -> Override:
     return Override.from_value(override.key, value).with_merge(override.is_merge)
 
 
-def _expand(value: Any, keys: yaml_values.Path, jobs: Jobs, place: Place) -> Any:
+def _expand(value: Any, keys: values.Path, jobs: Jobs, place: Place) -> Any:
     """Return a recipe's value at the path ``keys``, with all file paths in it expanded."""
     if isinstance(value, Mapping):
         return {key: _expand(item, (*keys, str(key)), jobs, place.at(key)) for key, item in value.items()}
@@ -99,7 +100,7 @@ def _expand(value: Any, keys: yaml_values.Path, jobs: Jobs, place: Place) -> Any
     return expand_path(value, str(place))
 
 
-def _holds_path(keys: yaml_values.Path, jobs: Jobs) -> bool:
+def _holds_path(keys: values.Path, jobs: Jobs) -> bool:
     if keys[0] == "inputs" or keys == ("benchmarks", "tasks"):
         return True
     if "options" in keys:  # these go to the user's own code, which may mean the variables of its node

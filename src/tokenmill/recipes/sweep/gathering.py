@@ -11,8 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from tokenmill.config import yaml_values
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place, unknown
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.building import with_added_jobs
 from tokenmill.recipes.draft import RecipeDraft
@@ -100,5 +99,5 @@ def _expand_to_copies(value: Any, copies: Mapping[str, Sequence[str]], place: Pl
         is_dependency = bool({"inputs", "after"} & set(place.path[2:3]))
         if not is_dependency:  # in a config it may be a glob
             return {}
-        raise yaml_values.unknown("swept job", match[1], copies, place)
+        raise unknown("swept job", match[1], copies, place)
     return {name.removeprefix(f"{match[1]}-"): name + (match[2] or "") for name in copies[match[1]]}

@@ -10,7 +10,9 @@ import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, unknown
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.building import build_job, with_added_jobs
@@ -54,7 +56,7 @@ def load_sweep(
     for override in copy_overrides:
         name = override.path[1]
         if name not in merged.copies:
-            raise yaml_values.unknown("job", name, {*merged.copies, *written.jobs}, override.origin)
+            raise unknown("job", name, {*merged.copies, *written.jobs}, override.origin)
         if _reads_copy(override, merged.copies.keys() - written.jobs.keys()):
             rewirings.append(override)
         else:
@@ -155,7 +157,7 @@ def _with_jobs(draft: RecipeDraft, names: Collection[str]) -> RecipeDraft:
     return replace(draft, jobs={name: job for name, job in draft.jobs.items() if name in names})
 
 
-def _may_name_copy(path: yaml_values.Path, section: SweepSection, written: RecipeDraft) -> bool:
+def _may_name_copy(path: config_values.Path, section: SweepSection, written: RecipeDraft) -> bool:
     """Return whether an override may name a sweep's copy of a job, such as ``train-seed1``.
 
     This requires a job name that is not in the file. If the section ``benchmarks`` may add jobs, the name
@@ -184,7 +186,7 @@ def _reads_copy(override: Override, copies: Collection[str]) -> bool:
     return any(str(source).partition(".")[0] in copies for source in sources)
 
 
-def _rewire(recipe: Recipe, overrides: Sequence[Override], place: yaml_values.Place) -> Recipe:
+def _rewire(recipe: Recipe, overrides: Sequence[Override], place: Place) -> Recipe:
     """Return the merged recipe with overrides of the ``inputs`` and the ``after`` of its jobs."""
     if not overrides:
         return recipe

@@ -8,7 +8,7 @@ import difflib
 import logging
 from collections.abc import Collection, Mapping
 
-from tokenmill.config import yaml_values
+from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.sweep.section import SweepSection
 from tokenmill.run_folder.jobs.job import Recipe
@@ -55,7 +55,7 @@ def check_metric(section: SweepSection, recipe: Recipe) -> None:
     if ":" in name:
         job, _, name = name.partition(":")
         if job not in entries:
-            raise yaml_values.unknown("swept job", job, entries, section.place.at("metric"))
+            raise unknown("swept job", job, entries, section.place.at("metric"))
         entries = {job: entries[job]}
     if not name or "/" in name:  # custom losses and callbacks name their own metrics
         return

@@ -13,9 +13,10 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from tokenmill.base.deferred import lazy_pattern
+from tokenmill.config import values as config_values
 from tokenmill.config import yaml_values
-from tokenmill.config.values import check_range
-from tokenmill.config.yaml_values import Override, Place, parse_overrides
+from tokenmill.config.values import Place, build, check_range, nearest
+from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 
 _SECTION = "sweep"
@@ -80,7 +81,7 @@ class Axis:
     """The line of the file, or the command-line option, that defined this axis."""
 
     @property
-    def path(self) -> yaml_values.Path:
+    def path(self) -> config_values.Path:
         """The parts of the key."""
         return self.choices[0].override.path
 
@@ -104,7 +105,7 @@ class _SweepOption(Override):
 
     typed: Sequence[str] = ()
 
-    def with_path(self, path: yaml_values.Path) -> Override:
+    def with_path(self, path: config_values.Path) -> Override:
         """Return the override with another key, as ``Override.with_path`` does.
 
         If the key turns out to be an input, values such as 007 and 1.10 are folder names, and keep their
@@ -194,7 +195,7 @@ def read_section(
     )
     section, place = _with_overrides(values, sweep_overrides)
     option_values = {key: value for key, value in section.items() if key in _OPTIONS}
-    options = yaml_values.build(SweepOptions, option_values, place)
+    options = build(SweepOptions, option_values, place)
     axes = tuple(_read_axis(key, section[key], place) for key in sorted(section) if key not in _OPTIONS)
     if not axes:
         if unused := [override for override in sweep_overrides if override.path[-1] in option_values]:
@@ -294,7 +295,7 @@ def _read_axis(key: str, values: Any, place: Place) -> Axis:
     path = key.removesuffix("+").split(".")
     is_below_section = path[0] in _SWEPT_SECTIONS and (len(path) > 1 or key.endswith("+"))
     if not is_below_section and key != "language":
-        typo_hint = len(path) == 1 and yaml_values.nearest(key, _OPTIONS)
+        typo_hint = len(path) == 1 and nearest(key, _OPTIONS)
         raise ConfigError(
             f"cannot sweep {key!r}",
             where=where,

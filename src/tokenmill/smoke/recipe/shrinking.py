@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build, load_entry, plain
 from tokenmill.executors.planning.estimate import EstimateRequest
 from tokenmill.executors.planning.shrinking import SkipSmokeTest, find_parts, shrink_config
 from tokenmill.inference.configs import EngineConfig
@@ -108,7 +108,7 @@ def shrink_recipe(real: Recipe, requests: Mapping[str, EstimateRequest], num_rec
             meshes[job.name] = job_ranks.mesh
         if job_ranks.has_lost_replicas:
             without_replicas.append(job.name)
-        jobs.append(_place_here(replace(sampled_job, config=yaml_values.plain(config)), job_ranks.count))
+        jobs.append(_place_here(replace(sampled_job, config=plain(config)), job_ranks.count))
     return TinyRecipe(
         recipe=replace(recipe, jobs=tuple(jobs)),
         samples=samples,
@@ -120,8 +120,8 @@ def shrink_recipe(real: Recipe, requests: Mapping[str, EstimateRequest], num_rec
 
 
 def _build_config(job: Job) -> Any:
-    _, config_type = yaml_values.load_entry(job.entry)
-    return yaml_values.build(config_type, job.config, job.name)
+    _, config_type = load_entry(job.entry)
+    return build(config_type, job.config, job.name)
 
 
 def _refuse_outside_writes(job: Job) -> None:

@@ -28,7 +28,7 @@ from tokenmill import __version__, storage
 from tokenmill.config.differences import find_differences
 from tokenmill.errors import FormatError, IdentityError, StorageError
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.continued import without_origin
 from tokenmill.models.layers.named import layer_code
 from tokenmill.models.transformer_config import TransformerConfig
@@ -38,10 +38,13 @@ from tokenmill.run_folder.files.checkpoint_index import (
     CONTEXT_KEY,
     NUM_KEPT_CHECKPOINTS,
     TUNING_KEY,
+    State,
     has_index,
+    list_steps,
     metrics_files,
     read_metrics,
     record_newest,
+    step_folder,
     storage_errors,
 )
 from tokenmill.run_folder.files.paths import is_job
@@ -211,7 +214,7 @@ class Checkpointer:
 
     def folder(self, step: int) -> str:
         """Return the folder of a step's checkpoint."""
-        return tensor_files.step_folder(self._url, step)
+        return step_folder(self._url, step)
 
     def set_last_stable_step(self, step: int) -> None:
         """Update the policy's ``last_stable_step``.
@@ -371,7 +374,7 @@ class Checkpointer:
         agreed = int(broadcast(token, self._everyone).item())
         # List the folder afresh. Otherwise NFS could mistake a folder that was set aside for the new one.
         if storage.is_local(self._url):
-            tensor_files.list_steps(self._url, complete=False)
+            list_steps(self._url, complete=False)
         return agreed
 
     def _make_room(self, step: int) -> None:
@@ -379,7 +382,7 @@ class Checkpointer:
         if not self._has_saved:
             # Incomplete saves of earlier attempts would pile up, each at another step, and keep the quota
             # full.
-            for saved_step in tensor_files.list_steps(self._url, complete=False):
+            for saved_step in list_steps(self._url, complete=False):
                 if saved_step > self._last_step and not has_index(self.folder(saved_step)):
                     tensor_files.remove(self.folder(saved_step))
         self._has_saved = True
@@ -449,7 +452,7 @@ class Checkpointer:
         """Once the learning rate decays, protect the last checkpoint before the decay from pruning."""
         last_stable_step = self._policy.last_stable_step
         if 0 < last_stable_step < self._last_step:
-            stable_steps = [step for step in tensor_files.list_steps(self._url) if step <= last_stable_step]
+            stable_steps = [step for step in list_steps(self._url) if step <= last_stable_step]
             if stable_steps:
                 hold_before_decay(self._url, stable_steps[-1])
             elif not self._has_searched_history:

@@ -19,7 +19,7 @@ from tokenmill.executors.references.model_names import name_in_transformers
 from tokenmill.models.carried import PUBLISHED_PREFIX, UNUSED_PREFIX, with_unused
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.sources import SourceFiles
-from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Box, Checkpoint
 from tokenmill.models.gguf.reader import GgufModel
 from tokenmill.models.huggingface.convert import (
     CONFIG_NAME,
@@ -31,7 +31,13 @@ from tokenmill.models.huggingface.convert import (
 from tokenmill.models.stored import UNTRAINED_TOKENS_NAME, find_model, load_own_tokenizer
 from tokenmill.models.transformer_config import TransformerConfig
 from tokenmill.models.whole.encoders import split_encoders
-from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, ORIGIN_KEY, TUNING_KEY
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    NEW_TOKENS_KEY,
+    ORIGIN_KEY,
+    TUNING_KEY,
+    State,
+)
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.reporting.telemetry import ProgressMeter
 from tokenmill.tokens.files import load_gguf_tokenizer
@@ -362,7 +368,7 @@ def _write_shards(
     With ``widens``, bfloat16 tensors are stored as they are, but the index lists them as float32, so they are
     converted when they are read. Their float32 size then counts towards ``shard_bytes``, the limit of a file.
     """
-    storage.remove(storage.join(folder, tensor_files.INDEX_NAME))
+    storage.remove(storage.join(folder, INDEX_NAME))
     groups = enumerate(_split_into_shards(weights, shard_bytes, widens=widens))
     write = write_compact_shard if is_compact else tensor_files.write_shard
     shards = [write(folder, number, boxes) for number, boxes in groups]

@@ -25,7 +25,7 @@ from tokenmill.executors.planning.estimate import (
 )
 from tokenmill.models.carried import Carried
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.models.checkpoint.views import CheckpointView
 from tokenmill.models.huggingface.convert import MULTIMODAL_KEY, shapes_of
 from tokenmill.models.origins import check_model_inputs, config_at, model_at
@@ -38,6 +38,7 @@ from tokenmill.run_folder.files.checkpoint_index import (
     NEW_TOKENS_KEY,
     ORIGIN_KEY,
     TUNING_KEY,
+    State,
 )
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role

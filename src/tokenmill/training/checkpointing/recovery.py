@@ -28,7 +28,14 @@ from tokenmill.errors import FormatError, GangError, NodeError, StorageError
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.parallel.collectives import Group, gather_objects
-from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, known_steps, record_newest, storage_errors
+from tokenmill.run_folder.files.checkpoint_index import (
+    INDEX_NAME,
+    known_steps,
+    list_steps,
+    record_newest,
+    step_folder,
+    storage_errors,
+)
 from tokenmill.run_folder.files.checkpoint_requests import allowed_skips, remove_requests
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.storage import lookup
@@ -100,7 +107,7 @@ class Recovery:
         faults: dict[int, _Fault] = {}
         self._skipped_steps = []
         for step in reversed(steps):
-            opened, fault = self._verify(tensor_files.step_folder(self._url, step), tensor_files.open_folder)
+            opened, fault = self._verify(step_folder(self._url, step), tensor_files.open_folder)
             if fault is None:
                 self._record_skipped(faults)
                 return opened
@@ -300,9 +307,9 @@ def set_aside(root_url: str, step: int) -> str:
 
     Returns "" if the step has no folder.
     """
-    source = tensor_files.step_folder(root_url, step)
+    source = step_folder(root_url, step)
     target = storage.join(root_url, f"skipped-{step:06d}-{secrets.token_hex(4)}")
-    if step not in tensor_files.list_steps(root_url, complete=False):
+    if step not in list_steps(root_url, complete=False):
         return ""
     if storage.is_local(source):
         storage.local_path(source).rename(storage.local_path(target))

@@ -15,9 +15,15 @@ from typing import Any
 
 from tokenmill.errors import FormatError, IdentityError, InputError, StorageError, TokenmillError
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Checkpoint, State
+from tokenmill.models.checkpoint.tensor_files import Checkpoint
 from tokenmill.operations.curves.curve_files import copy_curve_files
-from tokenmill.run_folder.files.checkpoint_index import has_index, read_metrics
+from tokenmill.run_folder.files.checkpoint_index import (
+    State,
+    has_index,
+    list_steps,
+    read_metrics,
+    step_folder,
+)
 from tokenmill.run_folder.files.paths import locate_branch_point
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT
@@ -87,10 +93,10 @@ def _open_branch_point(task: Task) -> Checkpoint:
 
 def read_own_state(task: Task) -> State | None:
     """Return the metadata of the job's newest readable checkpoint, or None if it has none."""
-    for step in reversed(tensor_files.list_steps(task.progress_url, complete=False)):
+    for step in reversed(list_steps(task.progress_url, complete=False)):
         # An unreadable checkpoint is skipped here. The checkpointer deals with it later.
         with contextlib.suppress(FormatError, InputError, StorageError):
-            return tensor_files.open_folder(tensor_files.step_folder(task.progress_url, step)).state
+            return tensor_files.open_folder(step_folder(task.progress_url, step)).state
     return None
 
 

@@ -24,6 +24,7 @@ from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.parallel.collectives import Group
 from tokenmill.parallel.data_parallel import GradientBuckets
 from tokenmill.parallel.layout import Layout, Placement
+from tokenmill.run_folder.files.checkpoint_index import list_steps, step_folder
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.holds import read_holds
@@ -283,17 +284,17 @@ def prune(root_url: str, *, keep: int, keep_every_steps: int, roll_back_every_st
     Raises:
         StorageError: a folder cannot be listed. Nothing is removed then.
     """
-    complete_steps = tensor_files.list_steps(root_url)
+    complete_steps = list_steps(root_url)
     rollback_steps = multiples(complete_steps, roll_back_every_steps)
     kept = set(complete_steps[-keep:]) | set(rollback_steps[-1:])
-    all_steps = tensor_files.list_steps(root_url, complete=False)
+    all_steps = list_steps(root_url, complete=False)
     kept |= set(multiples(all_steps, keep_every_steps))  # even if their index cannot be seen right now
     for step in all_steps:
         is_superseded = bool(complete_steps) and step < complete_steps[-1]
         # The holds are read last, since a reader may place one at any moment.
         if step not in kept and is_superseded and step not in read_holds(root_url):
             with contextlib.suppress(FileNotFoundError):
-                tensor_files.remove(tensor_files.step_folder(root_url, step))
+                tensor_files.remove(step_folder(root_url, step))
 
 
 def multiples(steps: Iterable[int], every_steps: int) -> list[int]:
@@ -319,6 +320,6 @@ def adopt_kept(task: Task, root_url: str, steps: Sequence[int]) -> None:
     folders = {
         saved.step: saved.url for saved in earlier if saved.is_periodic and saved.folder.url != task.job_url
     }
-    folders |= {step: tensor_files.step_folder(root_url, step) for step in steps}
+    folders |= {step: step_folder(root_url, step) for step in steps}
     for step in sorted(folders):
-        adopt_checkpoint(task, folders[step], tensor_files.step_folder("checkpoints", step))
+        adopt_checkpoint(task, folders[step], step_folder("checkpoints", step))

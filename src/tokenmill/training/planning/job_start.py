@@ -13,8 +13,8 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.kernels.jit import triton_obstacle
-from tokenmill.models.checkpoint import tensor_files
 from tokenmill.parallel.collectives import World, gather_objects
+from tokenmill.run_folder.files.checkpoint_index import list_steps
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.training.planning.calibration import describe_gpu
 from tokenmill.training.planning.fitting import usable_bytes
@@ -134,7 +134,7 @@ def record_options(task: Task, options: Options) -> None:
     recorded = storage.read_json(url) if storage.exists(url) else None
     if recorded == options:
         return
-    is_resuming = bool(tensor_files.list_steps(task.progress_url))
+    is_resuming = bool(list_steps(task.progress_url))
     if is_resuming and recorded is not None:
         changes = [
             f"{key} was {recorded[key]} and is {value}"
