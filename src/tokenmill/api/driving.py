@@ -338,7 +338,7 @@ def start_run(
         details=manner.details,
         command=run.command,
         output_request=run.output_request,
-        scope=run.scope,
+        scope=replace(run.scope, may_restart=manner.use_new_inputs),
     )
     if not run.is_recorded:
         later_estimates = estimate_later_pretrainings(loaded, manner.hardware, run_dir)

@@ -22,7 +22,7 @@ A port is a named output of a job. A ``Source`` says where the files of one inpu
 job needs them, which saves space. To restore a port is to compute those files again.
 
 A job records two version numbers. The format versions the layout of this folder. The revision versions the
-bytes of the outputs, so that a job which a newer release resumes still writes what it began with.
+bytes of the outputs, so that ``restarts`` can tell when finished shards do not fit new ones.
 
 The records of shards are stored in groups of a thousand. To fold records is to pack them into one file.
 
@@ -39,6 +39,7 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError, InputError, StorageError
+from tokenmill.migrations.revisions import REVISION
 from tokenmill.run_folder.files.commits import merge_commits
 from tokenmill.run_folder.files.latest import hide_latest, show_latest
 from tokenmill.run_folder.files.layout import PER_GROUP, is_reference, number_of
@@ -75,9 +76,6 @@ from tokenmill.storage.names import MANIFEST_JSON
 
 __all__ = ["FORMAT"]
 
-_REVISION = 11
-"""The revision of a new job. ``compatibility.Change`` lists what each revision changed in the outputs."""
-
 
 class JobFolder(JobRecords):
     """The folder of one job, with its plan, leases, commit records and manifest.
@@ -107,7 +105,7 @@ class JobFolder(JobRecords):
         record = {
             "format": FORMAT,
             **build_version_keys(),
-            "revision": _REVISION,
+            "revision": REVISION,
             "identity": identity,
             "job": json.loads(storage.dump_json(job.recorded())),
             "sources": {
@@ -129,7 +127,8 @@ class JobFolder(JobRecords):
                     fix="use another run folder, or remove this one",
                 )
             self._keep_origin(record)  # the format, path and sources that the job began with
-            record["revision"] = self.revision
+            if self.revision != REVISION and self.has_work():
+                record["revision"] = self.revision
             self._update_moved_paths(sources)
         self._write_record(record)
 
@@ -146,9 +145,15 @@ class JobFolder(JobRecords):
 
     @property
     def revision(self) -> int:
-        """The revision that the job started with. To decide what to write, call ``has_change`` instead."""
+        """The revision of the code that began the job's work."""
         is_recorded = "record" in self.__dict__ or is_job(self.url)
-        return int(self.record.get("revision", 1)) if is_recorded else _REVISION
+        return int(self.record.get("revision", 1)) if is_recorded else REVISION
+
+    def has_work(self) -> bool:
+        """Whether the job has finished shards, saved progress, or files that its shards share."""
+        if has_manifest(self.url) or self.done():
+            return True
+        return any(storage.list_names(self.at(name)) for name in ("progress", STAGES_FOLDER))
 
     # 2. The plan
 
@@ -471,6 +476,21 @@ class JobFolder(JobRecords):
         Unlike ``withdraw_commit``, this keeps no copies, since there may be a hundred thousand records.
         """
         self._commits.remove(shards)
+
+    def discard_work(self) -> None:
+        """Make the job start again from its plan. No task of the job may be running.
+
+        The output files stay until ``gc`` removes them, since other jobs may refer to them.
+        """
+        self.withdraw(MANIFEST_JSON)
+        self._prepare_rerun()
+        self._remove_stage_files("rows")
+        Remover(self.url).remove_tree(STAGES_FOLDER)
+        for file in storage.list_files(self.at("progress")):
+            withdraw_progress(self.url, file.url, "withdrawn/progress-before-restart")
+        self.withdraw("plan.jsonl")
+        self.clear_quarantine()
+        self.drop_commits(self.done())
 
     def _withdraw_stale_work(self, digest: str, input_urls: Set[str]) -> None:
         """If a new plan replaces a withdrawn one, withdraw the work that was done on other inputs.

@@ -37,8 +37,6 @@ from tokenmill.run_folder.reading import list_sibling_folders
 from tokenmill.run_folder.starts import ANCESTORS, TrainingStart, read_starts
 
 READERS = "readers"
-_KEY_ROLES = ("minhash", "dedup_buckets", "dedup_tables")
-"""The roles of the jobs that compute the keys and tables for a deduplication's filter."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -100,32 +98,6 @@ def list_parents(folder: JobFolder) -> list[JobFolder]:
             one_file_per_folder = {url.rpartition("/")[0]: url for url in folder.planned_files(name)}
             input_urls += one_file_per_folder.values()
     return open_writers(input_urls)
-
-
-def find_key_maker(folder: JobFolder) -> JobFolder | None:
-    """Return the job that read the documents from which a deduplication filter's tables were built.
-
-    Returns None if ``folder`` is not a deduplication filter, or if no such job is found.
-    """
-    if not is_job(folder.url) or folder.job.kind.role != "dedup_filter":
-        return None
-    # Search the ancestors breadth-first. A job with the option `reader` reads documents.
-    pending = _list_table_writers(folder)
-    while pending:
-        writer = pending.pop(0)
-        if "reader" in writer.job.config:
-            return writer
-        pending += _list_table_writers(writer)
-    return None
-
-
-def _list_table_writers(folder: JobFolder) -> list[JobFolder]:
-    """Return the parent jobs that wrote deduplication keys or tables for a job's own data."""
-    # These options name the inputs that describe earlier documents, rather than the job's own.
-    inputs_of_other_data = [folder.job.config.get(key) for key in ("earlier", "earlier_input", "index")]
-    sources = [source for name, source in folder.sources.items() if name not in inputs_of_other_data]
-    writers = open_writers(url for source in sources for url in source.urls)
-    return [writer for writer in writers if is_job(writer.url) and writer.job.kind.role in _KEY_ROLES]
 
 
 def list_continued(folder: JobFolder, start: TrainingStart) -> list[JobFolder]:

@@ -3,7 +3,8 @@
 An output (a *port*) is needed again if a new, changed or repaired job reads it, or if the recipe now lists it
 under ``keep``. The driver then calls ``restore_released``, which drops the commit records whose files are
 gone, so that those shards count as not done. Downstream jobs that were complete stay complete: jobs are
-deterministic, so the new files hold the same bytes that those jobs have read.
+deterministic, so the new files hold the same bytes that those jobs have read. ``restarts`` has already
+dealt with the jobs for which that does not hold.
 
 Until the job is complete again, the dropped commit records are kept in ``withdrawn/restoring/``. If the
 output is no longer needed, because the user has undone a change, the records are put back and nothing more is

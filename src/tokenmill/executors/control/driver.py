@@ -68,6 +68,7 @@ from tokenmill.run_folder.removals import (
     refuse_missing_removals,
     refuse_unfinished,
 )
+from tokenmill.run_folder.restarts import restart_mismatched_jobs
 
 _FOLD_SECONDS = 30.0
 """Interval at which small commit records are folded, that is packed into one file."""
@@ -125,6 +126,7 @@ def run_recipe(
         if not is_successor:
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
         # 3. Record the run and its jobs for the workers, and clear failures that no longer apply.
+        restart_mismatched_jobs(nodes, has_consent=scope.may_restart)
         discard_logs_of_deleted_run(run_url)
         prepare_run(
             recipe,

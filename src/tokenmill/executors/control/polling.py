@@ -59,6 +59,8 @@ class DriverScope:
     """Jobs of the run that the recipe leaves out. They stay in its record, and are not polled."""
     protects_inputs: bool = True
     """Whether to record in other runs that this run reads them, so that they keep those results."""
+    may_restart: bool = False
+    """Whether the user has agreed that jobs start again if their stored work does not fit new work."""
     is_unusable: Callable[[JobStatus], bool] = lambda status: False
     """Returns whether the result of a complete job is so wrong that no other job may read it."""
 
