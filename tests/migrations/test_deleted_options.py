@@ -1,6 +1,7 @@
 """Stored configs that name a deleted option, value or block version get today's form."""
 
 import pytest
+import yaml
 
 from tokenmill.config.values import build, plain
 from tokenmill.data.extract import ExtractConfig
@@ -11,6 +12,7 @@ from tokenmill.data.formats.reading import ReaderConfig
 from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.migrations.options import upgrade_options
 from tokenmill.migrations.records import upgrade_definition
+from tokenmill.migrations.written_options import upgrade_overrides, upgrade_recipe_text
 from tokenmill.training.parallel_config import ParallelConfig
 
 
@@ -40,3 +42,14 @@ def test_stored_section_is_converted_wherever_it_is_nested(stored, expected):
 def test_custom_options_with_the_same_names_are_left_alone():
     config = {"shard_optimizer": False, "isolation": "best", "step": {"kind": "extract", "version": 1}}
     assert upgrade_options(config) == config
+
+
+def test_saved_command_gets_the_options_that_replace_deleted_ones():
+    text = "blocks: [{kind: pii, version: 3}, {kind: pii, version: 1}]\nbenchmarks: {isolation: best}"
+    assert yaml.safe_load(upgrade_recipe_text(text, "a.yaml")) == {
+        "blocks": [{"kind": "pii", "version": 4}, {"kind": "pii", "version": 1}],
+        "benchmarks": {"isolation": "confined"},
+    }
+    assert upgrade_recipe_text("version: 1  # mine", "a.yaml") == "version: 1  # mine"
+    overrides = ["a.parallel.shard_optimizer=true", "a.blocks.secrets.version=2", "a.seed=1_000"]
+    assert upgrade_overrides(overrides) == ("a.blocks.secrets.version=3", "a.seed=1_000")

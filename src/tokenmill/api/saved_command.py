@@ -19,6 +19,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import HOME, use_input_home
+from tokenmill.migrations.written_options import upgrade_overrides, upgrade_recipe_text
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.for_run import RecipeCommand, load_command
@@ -91,7 +92,9 @@ def read_command(run_dir: str) -> SavedCommand:
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",
         )
-    return _relocate(build(SavedCommand, storage.read_json(url), url), run_dir)
+    saved = build(SavedCommand, storage.read_json(url), url)
+    text = upgrade_recipe_text(saved.text, saved.recipe)
+    return _relocate(replace(saved, text=text, overrides=upgrade_overrides(saved.overrides)), run_dir)
 
 
 def read_recipe_values(run_dir: str) -> yaml_values.Values:

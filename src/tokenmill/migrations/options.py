@@ -50,10 +50,15 @@ def upgrade_options(value: Any) -> Any:
 
 def _upgrade_block(section: dict[str, Any]) -> dict[str, Any]:
     """Return a block with a version that still exists. Any other section is returned unchanged."""
-    for kind, (stored_option, newest) in _NEWEST_VERSIONS.items():
-        if section.get("kind") != kind or stored_option not in section:
-            continue
-        version = section.get("version", 1)  # version 1 was stored by leaving the option out
-        is_kept = kind == "pii" and version == 1
-        return section | {"version": version if is_kept else max(version, newest)}
+    for kind, (stored_option, _) in _NEWEST_VERSIONS.items():
+        if section.get("kind") == kind and stored_option in section:
+            # Version 1 was stored by leaving the option out.
+            return section | {"version": upgrade_block_version(kind, section.get("version", 1))}
     return section
+
+
+def upgrade_block_version(kind: str, version: int) -> int:
+    """Return a version of a kind of block if it still exists, and otherwise the one that replaces it."""
+    if kind not in _NEWEST_VERSIONS or (kind == "pii" and version == 1):
+        return version
+    return max(version, _NEWEST_VERSIONS[kind][1])

@@ -6,7 +6,7 @@ from tokenmill.alignment.preparing.config import PrepareConfig
 from tokenmill.alignment.rows import LossOn
 from tokenmill.alignment.tokenized_rows import is_tokenized
 from tokenmill.data.chat_rows import read_chat_rows
-from tokenmill.data.readers import Account
+from tokenmill.data.formats.account import Account
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.tokens.chat.turns import find_unstopped_ending
