@@ -1,7 +1,6 @@
 """Every command loads a Hub model in the same way. The commands are tested against one mock Hub."""
 
 import errno
-import importlib
 import json
 import os
 import shutil
@@ -328,18 +327,13 @@ def test_serve_on_slurm_downloads_the_model_before_submitting(run, hub, files, m
     assert set(SHARDS) < set(before_submission)
 
 
-def test_hub_download_functions_of_earlier_releases_still_work(run, hub, files):
+def test_pinned_commit_without_a_cached_listing_is_used_when_the_hub_fails(run, hub, files):
     commit = hub.commit("team/small", files)
-    folder = Path(importlib.import_module("tokenmill.object_store.hub").download_model("hf://team/small", []))
-    assert folder.name == commit
-    assert {path.name for path in folder.iterdir()} == files.keys() - UNUSED.keys()
-    released = importlib.import_module("tokenmill.object_store.hub")
-    listed = storage.list_files(f"hf://team/small@{hub.commit('team/small', files | {'README.md': b'New.'})}")
-    urls = [file.url for file in released.needed_files(listed, has_weights=True)]
-    released.download_commit(storage.web_client_of(os.getpid()), urls)
-    assert len(urls) == len(files) - 2
-    assert all(map(released.cached_file, urls))
-    assert released.is_listed(urls[0])
+    for name in files:
+        huggingface_hub.hf_hub_download("team/small", name, revision=commit)
+    hub.fault = lambda path, _: Reply(503)
+    assert Path(downloaded(f"hf://team/small@{commit}")).name == commit
+    assert f"weights: hf://team/small@{commit}" in run("generate", f"team/small@{commit}")
 
 
 def split_gguf(path, folder):

@@ -179,10 +179,36 @@ class HubStore:
             at_commit = HubPath.of(self.at_commit(url))
             if (listing := self._listing(at_commit)) is not None:
                 return self.find_in(place, listing)
+        if downloaded := self._list_downloaded_if_unreachable(place):
+            return self.find_in(place, downloaded)
         if re.search(r"[*?]", place.path):
             return self.find_in(place, self._sizes_below(replace(place, path=fixed_folder(place.path))))
         sizes = self._sizes_below(place) or self._size_of_file(place)
         return [FileInfo(url=replace(place, path=path).url, num_bytes=size) for path, size in sizes.items()]
+
+    def _list_downloaded_if_unreachable(self, place: HubPath) -> dict[str, int]:
+        """Return the sizes of a pinned commit's downloaded files if the Hub cannot list it, or else {}.
+
+        The cache has no listing of a commit whose files were downloaded one by one.
+        """
+        if not hub_cache.is_commit(place.revision):
+            return {}
+        sizes = hub_cache.read_snapshot_sizes(self._library, place.repository, place.revision)
+        commit_url = replace(place, path="").url
+        if sizes and commit_url not in self._client.cached_commits:
+            try:
+                _quick_lookup(lambda store: store._ask_commit(place))
+            except (InputError, NetworkError) as error:
+                self._client.cached_commits[commit_url] = place.revision
+                note_cached_commit(place.repository, place.revision, error)
+            else:
+                return {}
+        return sizes
+
+    def is_listed_from_cache(self, url: str) -> bool:
+        """Return whether ``find`` has listed the commit of a URL without the Hub."""
+        place = HubPath.of(url)
+        return self._listing(place) is not None or replace(place, path="").url in self._client.cached_commits
 
     @staticmethod
     def find_in(place: HubPath, sizes: Mapping[str, int]) -> list[FileInfo]:
@@ -378,18 +404,15 @@ def cached_file(url: str) -> str:
     return hub_cache.find_cached_file(import_library(), place.repository, place.revision, place.path)
 
 
-def is_listed(url: str) -> bool:
-    """Return whether a download has stored the file listing of a URL's commit."""
-    place = HubPath.of(url)
-    return hub_cache.read_listing(import_library(), place.repository, place.revision) is not None
-
-
 def import_library() -> Any:
     """Import and return ``huggingface_hub``. Raises ``MissingExtraError`` if it is not installed."""
     try:
         import huggingface_hub.constants
+        import huggingface_hub.errors
     except ImportError as error:
         raise MissingExtraError.of("for hf://", "remote", "the Hugging Face Hub") from error
+    if "get_cached_repo_tree" not in dir(huggingface_hub):  # another package has installed an old version
+        raise MissingExtraError.of("for hf://", "remote", "the Hugging Face Hub")
     return huggingface_hub
 
 

@@ -1,21 +1,17 @@
-"""The local cache of Hub models, which lets tasks read ``hf://OWNER/NAME@COMMIT`` without a network.
+"""Read the local cache of Hub models, which lets tasks use ``hf://OWNER/NAME@COMMIT`` without a network.
 
-Four things are cached, in two folders of ``huggingface_hub``::
-
-    files     HF_HUB_CACHE      the downloaded files, shared with other programs
-    commits   HF_HUB_CACHE      the commit that each branch or tag had when it was downloaded
-    listing   HF_ASSETS_CACHE   the size of every file of a commit, by path
-    aliases   HF_ASSETS_CACHE   the OWNER/NAME of a model that was requested by another name, such as gpt2
+``huggingface_hub`` writes its cache, HF_HUB_CACHE, and shares it with other programs. It holds the downloaded
+files, the listing of each commit, and the commit that each branch or tag had when it was downloaded.
+tokenmill adds only aliases, in HF_ASSETS_CACHE: the OWNER/NAME of a model that was requested by another name,
+such as gpt2.
 
 A commit never changes, so its files and its listing are not checked against the Hub again. The argument
 ``library`` is the module ``huggingface_hub``.
 """
 
 import contextlib
-import json
 import os
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -73,11 +69,6 @@ def read_commit(library: Any, repository: str, revision: str) -> str:
     return _read_line(_repository_folder(library, repository) / "refs" / revision)
 
 
-def write_commit(library: Any, repository: str, revision: str, commit: str) -> None:
-    """Store the commit of a branch or a tag."""
-    _write(_repository_folder(library, repository) / "refs" / revision, commit)
-
-
 def _alias_path(library: Any, name: str) -> Path:
     return Path(library.constants.HF_ASSETS_CACHE, "tokenmill", name.replace("/", "--"), "alias")
 
@@ -88,14 +79,12 @@ def read_alias(library: Any, name: str) -> str:
 
 
 def write_alias(library: Any, name: str, repository: str) -> None:
-    """Store the repository that a name leads to."""
-    _write(_alias_path(library, name), repository)
-
-
-def _listing_path(library: Any, repository: str, commit: str) -> Path:
-    return Path(
-        library.constants.HF_ASSETS_CACHE, "tokenmill", repository.replace("/", "--"), f"{commit}.json"
-    )
+    """Store the repository that a name leads to, atomically."""
+    path = _alias_path(library, name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_name(f".{os.urandom(8).hex()}.partial")
+    partial.write_text(repository)
+    partial.replace(path)
 
 
 def read_listing(library: Any, repository: str, revision: str) -> dict[str, int] | None:
@@ -103,17 +92,20 @@ def read_listing(library: Any, repository: str, revision: str) -> dict[str, int]
 
     Returns None if the commit was not downloaded, or if the revision is a branch or a tag.
     """
-    if not is_commit(revision):
+    if not is_commit(revision) or repository.startswith("datasets/"):
         return None
     try:
-        return dict(json.loads(_listing_path(library, repository, revision).read_bytes()))
-    except (OSError, ValueError):  # the Hub is asked instead
+        return {file.path: file.size for file in library.get_cached_repo_tree(repository, revision=revision)}
+    except (library.errors.CachedRepoTreeNotFoundError, library.errors.HFValidationError):
         return None
 
 
-def write_listing(library: Any, repository: str, commit: str, sizes: Mapping[str, int]) -> None:
-    """Store the listing of a commit."""
-    _write(_listing_path(library, repository, commit), json.dumps(sizes))
+def read_snapshot_sizes(library: Any, repository: str, commit: str) -> dict[str, int]:
+    """Return the size of each downloaded file of a commit, by path. The commit may have more files."""
+    folder = snapshot_folder(library, repository, commit)
+    return {
+        str(path.relative_to(folder)): path.stat().st_size for path in folder.rglob("*") if path.is_file()
+    }
 
 
 def _read_line(path: Path) -> str:
@@ -122,11 +114,3 @@ def _read_line(path: Path) -> str:
         return path.read_text().strip()
     except OSError:
         return ""
-
-
-def _write(path: Path, text: str) -> None:
-    """Write a text file atomically, creating its folder if needed."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{os.urandom(8).hex()}.partial")
-    partial.write_text(text)
-    partial.replace(path)

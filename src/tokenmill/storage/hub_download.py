@@ -4,11 +4,12 @@ The small files come first, so that the caller can check the model before the we
 
     URL ──► commit, listing ──► configs and tokenizer ──► (the caller's checks) ──► weights ──► revision
 
-``huggingface_hub`` transfers each file into its own cache, which other programs share. The revision's commit
-is recorded last, so that after an interrupted download the earlier commit still works offline.
+``huggingface_hub`` transfers each file into its own cache, which other programs share. It is asked for the
+revision last, so that after an interrupted download the earlier commit still works offline.
 """
 
 import errno
+import glob
 import json
 import logging
 import posixpath
@@ -47,7 +48,7 @@ class HubModel:
     """
 
     def __init__(self, client: WebClient, url: str) -> None:
-        store = HubStore(client)
+        store = self._store = HubStore(client)
         self._revision = HubPath.of(url).revision  # as the user named it; empty for the main branch
         self.url = store.at_commit(url)
         self._place = HubPath.of(self.url)
@@ -67,8 +68,9 @@ class HubModel:
             folder = posixpath.join(posixpath.dirname(self._folder), "tokenizer")
             paths += [f"{folder}/{name}" for name in self._names_in(folder)]
         self._download(paths)
-        if paths:  # without a download, it is still unknown whether a gated repository may be read
-            self._record()
+        # Without a download, it is still unknown whether a gated repository may be read.
+        if paths and not self._store.is_listed_from_cache(self.url):
+            self._record(self._place.revision)
 
     def download(self, *, has_weights: bool = True) -> str:
         """Download the files that are needed and not yet in the cache, and return the URL's local path.
@@ -92,12 +94,12 @@ class HubModel:
         # If only the tokenizer was downloaded, do not move the revision to a commit whose weights are missing
         # from the cache.
         revision = self._revision or "main"
-        keeps_old_commit = (
-            not paths
-            and bool(hub_cache.read_commit(import_library(), self._place.repository, revision))
-            and not self.has_cached_weights()
-        )
-        self._record("" if keeps_old_commit else revision)
+        cached_commit = hub_cache.read_commit(import_library(), self._place.repository, revision)
+        keeps_old_commit = not paths and bool(cached_commit) and not self.has_cached_weights()
+        if cached_commit != self._place.revision and not keeps_old_commit:
+            self._record(revision)
+        elif not self._store.is_listed_from_cache(self.url):
+            self._record(self._place.revision)
         snapshot = hub_cache.snapshot_folder(import_library(), self._place.repository, self._place.revision)
         return str(snapshot / self._place.path)
 
@@ -159,17 +161,28 @@ class HubModel:
         for path in missing:
             download_file(self._url_of(path))
 
-    def _record(self, revision: str = "") -> None:
-        """Store the listing, and the commit of a revision if one is given, for use without the Hub."""
+    def _record(self, revision: str) -> None:
+        """Let the library store the listing and the commit of a revision, for use without the Hub.
+
+        It does that in a download of a snapshot, which is limited here to one file that it has already.
+        """
         library = import_library()
-        repository = self._place.repository
-        commit = self._place.revision
+        downloaded = hub_cache.read_snapshot_sizes(library, self._place.repository, self._place.revision)
+        if not downloaded:
+            return
+
+        class HiddenProgress(library.utils.tqdm):  # type: ignore[misc, name-defined]
+            def __init__(self, *arguments: object, **options: object) -> None:
+                super().__init__(*arguments, **options | {"disable": True})
+
         try:
-            if hub_cache.read_listing(library, repository, commit) is None:
-                hub_cache.write_listing(library, repository, commit, self._sizes)
-            if revision and hub_cache.read_commit(library, repository, revision) != commit:
-                hub_cache.write_commit(library, repository, revision, commit)
-        except OSError as error:  # a site's cache may be complete, and read-only
+            library.snapshot_download(
+                self._place.repository,
+                revision=revision,
+                allow_patterns=[glob.escape(min(downloaded, key=downloaded.__getitem__))],
+                tqdm_class=HiddenProgress,
+            )
+        except Exception as error:  # the model is complete; the library's errors have no common base
             _log.warning(
                 "cannot record %s in the cache, so its next use needs the Hub again: %s", self.url, error
             )

@@ -11,7 +11,7 @@ from tokenmill import storage
 from tokenmill.run_folder.listing.dataset_splits import DatasetFolder, list_chosen_files
 from tokenmill.run_folder.listing.options import InputOptions
 from tokenmill.storage import paths
-from tokenmill.storage.hub import HubPath, HubStore, is_listed
+from tokenmill.storage.hub import HubPath, HubStore
 
 
 def hub_files(url: str, options: InputOptions) -> list[storage.FileInfo]:
@@ -36,7 +36,7 @@ def hub_files(url: str, options: InputOptions) -> list[storage.FileInfo]:
         files = storage.list_files(hub_path.url)
     # Anyone can list a gated repository, and only its files are refused. So test the access on the largest
     # file, unless an earlier download has already proved it.
-    if files and not is_listed(hub_path.url):
+    if files and not hub.is_listed_from_cache(hub_path.url):
         hub.file(max(files, key=lambda file: file.num_bytes).url).state()
     return files
 
