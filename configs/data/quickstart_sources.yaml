@@ -2,6 +2,44 @@
 # The pages are real documentation. Two releases of one project are natural near-duplicates, and so are
 # pygame and pygame-ce. `url` is where the project publishes the same pages.
 
+# The pages of sample://pages. Only wheels, since pip would run the build code of a source archive.
+sample:
+  - package: nautobot
+    version: 1.4.10
+    file: nautobot-1.4.10-py3-none-any.whl
+    sha256: 830f30d2891adcf93acb0ccb8af3039570e2149388ba3ff4c9cdfd91066aa145
+    licence: Apache-2.0
+    folder: nautobot/project-static/docs
+    suffix: .html
+    url: https://docs.nautobot.com/projects/core/en/v1.4.10/
+    stubs: [404.html, "assets/overrides/*", "assets/overrides/*/*"]
+  - package: nautobot-golden-config
+    version: 2.2.1
+    file: nautobot_golden_config-2.2.1-py3-none-any.whl
+    sha256: 66bccaa094cf569b151a446924509578ab2021c6f6277a8ad41eb3e42eb9d01e
+    licence: Apache-2.0
+    folder: nautobot_golden_config/static/nautobot_golden_config/docs
+    suffix: .html
+    url: https://docs.nautobot.com/projects/golden-config/en/latest/
+    stubs: [404.html, "assets/overrides/*", "assets/overrides/*/*"]
+  - package: pygame
+    version: 2.6.1
+    file: pygame-2.6.1-cp311-cp311-manylinux_2_17_x86_64.manylinux2014_x86_64.whl
+    sha256: ce8cc108b92de9b149b344ad2e25eedbe773af0dc41dfb24d1f07f679b558c60
+    licence: LGPL-2.1-or-later
+    folder: pygame/docs/generated
+    suffix: .html
+    url: https://www.pygame.org/docs/
+  - package: pygame-ce
+    version: 2.5.2
+    file: pygame_ce-2.5.2-cp311-cp311-manylinux_2_17_x86_64.manylinux2014_x86_64.whl
+    sha256: bfce51fddef01b68853fb8c043e03116d129b4b11decba8568324aaea220fdd9
+    licence: LGPL-2.1-or-later
+    folder: pygame/docs/generated
+    suffix: .html
+    url: https://pyga.me/docs/
+
+# The pages of tools/quickstart and of the other programs in tools.
 pages:
   - package: Django
     version: 4.2.16

@@ -10,7 +10,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from tools.lib import source_archives
 from tools.lib.quickstart_input import obtain
+from tools.lib.web_mock import Reply
 
 from tokenmill import storage
 from tokenmill.errors import ConfigError, InputError, StorageError
@@ -95,7 +97,7 @@ def archive_of(archives, path, data=b"bytes", **changes):
 
 def test_a_cached_archive_is_not_downloaded_again(archives, tmp_path, monkeypatch):
     (tmp_path / "thing-1.0.tar.gz").write_bytes(b"bytes")
-    monkeypatch.setattr(archives, "download", pytest.fail)
+    monkeypatch.setattr(source_archives, "download", pytest.fail)
     archive = archive_of(archives, tmp_path / "thing-1.0.tar.gz")
     assert obtain([archive], tmp_path) == [tmp_path / "thing-1.0.tar.gz"]
 
@@ -114,7 +116,7 @@ def test_a_broken_cached_archive_is_downloaded_again(archives, tmp_path, monkeyp
     target = tmp_path / "thing-1.0.tar.gz"
     target.write_bytes(b"half")
     monkeypatch.setattr(
-        archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"bytes")
+        source_archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"bytes")
     )
     obtain([archive_of(archives, target)], tmp_path)
     assert target.read_bytes() == b"bytes"
@@ -124,32 +126,23 @@ def test_a_broken_cached_archive_is_downloaded_again(archives, tmp_path, monkeyp
 def test_archive_with_wrong_checksum_is_refused_and_not_cached(archives, tmp_path, monkeypatch):
     target = tmp_path / "thing-1.0.tar.gz"
     monkeypatch.setattr(
-        archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"other")
+        source_archives, "download", lambda _, scratch: (scratch / target.name).write_bytes(b"other")
     )
     with pytest.raises(InputError, match=r"wrong checksum[\s\S]*expected: [0-9a-f]{64}[\s\S]*--input"):
         obtain([archive_of(archives, target)], tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(
-    ("offered", "message"),
-    [
-        ("other-1.0.tar.gz", r"could not be downloaded[\s\S]*index: no such file"),
-        ("", r"could not be downloaded[\s\S]*indexes are turned off"),
-        ("thing-1.0.tar.gz", rf"wrong checksum[\s\S]*got: {hashlib.sha256(b'').hexdigest()}"),
-    ],
-)
-def test_failed_archive_download_reports_what_the_package_index_offered(
-    archives, tmp_path, monkeypatch, offered, message
-):
-    variables = {"PIP_CONFIG_FILE": "/dev/null", "UV_NO_CONFIG": "1", "PIP_NO_INDEX": "1"}
-    if offered:
-        (tmp_path / "index").mkdir()
-        (tmp_path / "index" / offered).touch()
-        variables["PIP_FIND_LINKS"] = (tmp_path / "index").as_uri()
-    monkeypatch.setattr("tokenmill.data.classifiers.package_index.variables", lambda: variables)
-    with pytest.raises(InputError, match=message):
-        obtain([archive_of(archives, tmp_path / "thing-1.0.tar.gz")], tmp_path)
+def test_source_archive_is_downloaded_from_its_link_on_the_index(archives, web, tmp_path, monkeypatch):
+    archive = archive_of(archives, tmp_path / "thing-1.0.tar.gz")
+    monkeypatch.setenv("PIP_INDEX_URL", f"{web.url}/simple")
+    with pytest.raises(InputError, match="lacks a source archive"):
+        obtain([archive], tmp_path / "downloads")
+    page = b'<a href="../../files/thing-1.0.tar.gz#sha256=0">x</a>'
+    bodies = {"/simple/thing/": page, "/files/thing-1.0.tar.gz": b"bytes"}
+    web.fault = lambda path, _: Reply(200, body=bodies[path])
+    [path] = obtain([archive], tmp_path / "downloads")
+    assert path.read_bytes() == b"bytes"
 
 
 def test_a_full_disk_is_reported_before_the_download(archives, tmp_path, monkeypatch):
@@ -333,7 +326,8 @@ def test_small_quickstart_input_has_html_of_one_release_per_project():
 def test_quickstart_sources_table_has_checksums_and_licences_and_refuses_unknown_keys(tmp_path):
     sources = load_sources(TABLE)
     assert len({source.url for source in sources.pages}) == len(sources.pages)
-    everything = [*sources.pages, sources.renderer, sources.language_model, sources.items]
+    assert all(source.is_wheel for source in sources.sample)
+    everything = [*sources.sample, *sources.pages, sources.renderer, sources.language_model, sources.items]
     for archive in everything:
         assert len(archive.sha256) == 64
         assert archive.licence

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import zstandard
+from tools.lib import source_archives
 from tools.lib.program import Row, new_parser, new_row, report, work_folder
 from tools.lib.runs import output_files, run_cli
 
@@ -100,7 +101,8 @@ def write_input(downloads: Path, folder: Path, files: dict[str, bytes], planted:
     for name, sha256 in PACKAGES.items():
         package, version = name.split("-")
         archive = Archive(package=package, version=version, file=f"{name}.tar.gz", sha256=sha256, licence="")
-        plant_secrets(obtain_archive(archive, downloads), folder / archive.file, files, planted)
+        path = obtain_archive(archive, downloads, download=source_archives.download)
+        plant_secrets(path, folder / archive.file, files, planted)
 
 
 def read_stored(path: Path) -> bytes:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePosixPath
 
-from tools.lib import quickstart_rst
+from tools.lib import quickstart_rst, source_archives
 from tools.lib.quickstart_progress import Stage
 
 from tokenmill.data.classifiers.package_index import FIX, Archive
@@ -152,7 +152,7 @@ def obtain(archives: Sequence[Archive], folder: Path) -> list[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     check_space(folder)
     try:
-        return download_all(archives, folder, Stage().update)
+        return download_all(archives, folder, Stage().update, download=source_archives.download)
     except InputError as error:
         fix = f"{FIX}; what is here is kept. Or give input of your own: tools/quickstart --input PATH"
         raise InputError(

@@ -16,12 +16,10 @@ from tokenmill import storage
 from tokenmill.backends.slurm.scripts.mounts import _of_source
 from tokenmill.errors import ConfigError, InputError, StorageError
 from tokenmill.recipes import find_recipe, load_recipe
-from tokenmill.recipes.loading import load_edition
 from tokenmill.recipes.sample_data.archives import load_sources, small
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.listing.locations import files_of_paths, list_input
-from tokenmill.run_folder.record.fields import EDITION
 
 RECIPE = """\
 name: read
@@ -48,14 +46,22 @@ def index(tmp_path, monkeypatch):
         archive.writestr("docs/a.html", "<p>A page.</p>")
         archive.writestr("docs/reference/b.html", "<p>A stub.</p>")
         archive.writestr("piqa.gz", gzip.compress(json.dumps(request).encode()))
-    own = {"file": wheel.name, "sha256": storage.sha256_of(str(wheel)), "licence": "MIT"}
+        archive.writestr("thing-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: thing\nVersion: 1.0\n")
+        archive.writestr("thing-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\n")
+    own = {
+        "package": "thing",
+        "version": "1.0",
+        "file": wheel.name,
+        "sha256": storage.sha256_of(str(wheel)),
+        "licence": "MIT",
+    }
     real = small(load_sources())
     sources = replace(
         real,
-        pages=(replace(real.pages[0], folder="docs", stubs=("reference/*",), **own),),
+        sample=(replace(real.sample[0], folder="docs", stubs=("reference/*",), **own),),
         items=replace(real.items, member="{task}.gz", tasks={"piqa": 1}, **own),
     )
-    variables = {"PIP_CONFIG_FILE": "/dev/null", "UV_NO_CONFIG": "1", "PIP_NO_INDEX": "1"}
+    variables = {"PIP_CONFIG_FILE": "/dev/null", "PIP_NO_INDEX": "1"}
     variables["PIP_FIND_LINKS"] = wheel.parent.as_uri()
     monkeypatch.setattr("tokenmill.data.classifiers.package_index.variables", lambda: variables)
     for module in ("pages", "items"):
@@ -78,7 +84,7 @@ def test_sources_sample_dataset_has_fixed_checksum():
     assert hashlib.sha256(content).hexdigest().startswith("2d762d9d61bd7638")
 
 
-@pytest.mark.parametrize(("name", "file"), [("pages-v2", "pages-00000.warc.gz"), ("items", "items.jsonl")])
+@pytest.mark.parametrize(("name", "file"), [("pages-v3", "pages-00000.warc.gz"), ("items", "items.jsonl")])
 def test_downloaded_sample_dataset_is_cached_and_readme_credits_its_source(name, file, index, cache):
     files = list_input(f"sample://{name}")
     assert [each.url for each in files] == [str(cache / name / file)]
@@ -88,13 +94,18 @@ def test_downloaded_sample_dataset_is_cached_and_readme_credits_its_source(name,
     assert list_input(f"sample://{name}#first=1") == files
 
 
-@pytest.mark.parametrize(("edition", "has_stubs"), [(8, True), (EDITION, False)])
-def test_pages_sample_includes_stub_pages_only_in_earlier_recipe_editions(edition, has_stubs, index):
-    recipe = load_edition(find_recipe("own-model"), ["inputs.documents=sample://pages"], edition)
-    [location] = recipe.inputs["documents"]
-    content = b"".join(gzip.decompress(storage.read_bytes(file.url)) for file in list_input(location))
+def test_pages_sample_leaves_out_stub_pages(index):
+    content = b"".join(gzip.decompress(storage.read_bytes(file.url)) for file in list_input("sample://pages"))
     assert b"A page." in content
-    assert (b"A stub." in content) == has_stubs
+    assert b"A stub." not in content
+
+
+def test_second_version_of_the_pages_is_read_only_from_the_cache(cache):
+    with pytest.raises(InputError, match="--data sample://pages"):
+        list_input("sample://pages-v2")
+    (cache / "pages-v2").mkdir(parents=True)
+    (cache / "pages-v2/pages-00000.warc.gz").write_bytes(b"pages")
+    assert len(list_input("sample://pages-v2")) == 1
 
 
 def test_sample_download_with_wrong_checksum_fails_and_caches_nothing(index, cache):
@@ -108,7 +119,7 @@ def test_sample_download_with_wrong_checksum_fails_and_caches_nothing(index, cac
 def test_loading_recipe_without_input_checks_downloads_no_sample(recipe, index, cache):
     name, key = recipe.split()
     loaded = load_recipe(name, [f"inputs.{key}=sample://pages"], need_inputs=False)
-    assert loaded.inputs[key] == ("sample://pages-v2",)
+    assert loaded.inputs[key] == ("sample://pages-v3",)
     assert not cache.exists()
 
 
@@ -126,7 +137,7 @@ def test_run_keeps_its_sample_files_and_jobs_when_cache_location_differs(tmp_pat
 
 def test_unknown_misused_or_uncacheable_sample_raises_helpful_error(cache):
     with pytest.raises(
-        ConfigError, match=r"(?s)chat, items, maths, pages, pages-v2, preferences.*mean 'maths'"
+        ConfigError, match=r"(?s)chat, items, maths, pages, pages-v3, preferences.*mean 'maths'"
     ):
         list_input("sample://math")
     with pytest.raises(InputError, match="provides data, not a model"):

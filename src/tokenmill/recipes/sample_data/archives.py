@@ -58,7 +58,10 @@ class ItemSource(Archive):
 class Sources:
     """The list of package archives from which sample data is made."""
 
+    sample: tuple[PageSource, ...]
+    """The wheels with the pages of ``sample://pages``."""
     pages: tuple[PageSource, ...]
+    """The larger corpus of the programs in ``tools``, which includes source archives."""
     renderer: Archive
     """The archive of docutils, which renders reStructuredText as HTML."""
     language_model: ModelSource
@@ -91,7 +94,13 @@ def download_for_sample(archives: Sequence[Archive], folder: Path, about: str) -
     return downloads
 
 
-def download_all(archives: Sequence[Archive], folder: Path, report: Callable[[str], None]) -> list[Path]:
+def download_all(
+    archives: Sequence[Archive],
+    folder: Path,
+    report: Callable[[str], None],
+    *,
+    download: Callable[[Archive, Path], object] = download,
+) -> list[Path]:
     """Download the archives that are missing or broken in ``folder``, and return the paths of all.
 
     Raises:

@@ -14,7 +14,7 @@ from pathlib import Path
 from tokenmill import storage
 from tokenmill.base.jit.folders import user_cache
 from tokenmill.config import values
-from tokenmill.errors import StorageError
+from tokenmill.errors import InputError, StorageError
 from tokenmill.storage import paths
 
 SCHEME = "sample://"
@@ -23,14 +23,15 @@ WRITERS = {
     "preferences": "tokenmill.recipes.sample_data.rows:write_preferences",
     "maths": "tokenmill.recipes.sample_data.rows:write_maths",
     "sources": "tokenmill.recipes.sample_data.rows:write_sources",
-    "pages": "tokenmill.recipes.sample_data.pages:write_first_sample",
-    "pages-v2": "tokenmill.recipes.sample_data.pages:write_sample",
+    "pages-v3": "tokenmill.recipes.sample_data.pages:write_sample",
     "items": "tokenmill.recipes.sample_data.items:write_sample",
 }
 """The function that writes each sample's files, as ``module:name`` like a job's entry.
 
 The content of a released sample must not change, because job identities contain only its name.
 """
+_CACHED_ONLY = ("pages", "pages-v2")
+"""Versions 1 and 2 of the pages. They came from source archives, so they are only read from the cache."""
 
 
 def locate_cache() -> Path:
@@ -42,9 +43,9 @@ def name_newest_sample(location: str) -> str:
     """Replace a sample's name by that of its newest version. Other locations are unchanged.
 
     >>> name_newest_sample("sample://pages#first=1")
-    'sample://pages-v2#first=1'
+    'sample://pages-v3#first=1'
     """
-    return re.sub(rf"^{SCHEME}pages/?(?=$|#)", f"{SCHEME}pages-v2", location)
+    return re.sub(rf"^{SCHEME}pages/?(?=$|#)", f"{SCHEME}pages-v3", location)
 
 
 def list_sample(location: str) -> list[storage.FileInfo]:
@@ -52,13 +53,21 @@ def list_sample(location: str) -> list[storage.FileInfo]:
 
     Raises:
         ConfigError: there is no such sample.
-        InputError: a download fails.
+        InputError: a download fails, or the sample can only be read from the cache and is not there.
         StorageError: the cache cannot be written.
     """
     name = location.removeprefix(SCHEME).rstrip("/")
-    if name not in WRITERS:
-        raise values.unknown("sample", name, WRITERS, location)
+    if name == "pages" and not (locate_cache() / name).exists():
+        name = "pages-v3"
+    if name not in (*WRITERS, *_CACHED_ONLY):
+        raise values.unknown("sample", name, ["pages", *WRITERS], location)
     folder = locate_cache() / name
+    if name in _CACHED_ONLY and not folder.exists():
+        raise InputError(
+            f"{location} is not in the cache, and this version of the sample cannot be downloaded",
+            where=str(folder),
+            fix="copy this folder from the cache that has it, or start a new run with --data sample://pages",
+        )
     try:
         if not folder.exists():
             fill_once(folder, pkgutil.resolve_name(WRITERS[name]))
