@@ -13,9 +13,6 @@ Type checkers find the names in ``__init__.pyi``.
 """
 
 import importlib
-import sys
-
-from tokenmill import moved
 
 _MODULES = {
     "AutoExecutor": "api.submitit.executor",
@@ -44,9 +41,6 @@ __all__.remove("submitit")  # nor may it replace these two, which a program may 
 __all__.remove("AutoExecutor")
 
 __version__ = "0.9.0"
-
-# Keep the old names of moved modules importable.
-sys.meta_path.insert(0, moved.Finder)
 
 
 def __getattr__(name: str) -> object:

@@ -36,7 +36,7 @@ except tokenmill.TokenmillError as error:
 
 def test_importing_tokenmill_is_lazy_and_only_loading_a_model_needs_torch():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)
-    expected = ["tokenmill tokenmill.moved", "", f"MissingExtraError {extra_hint('train')}"]
+    expected = ["tokenmill", "", f"MissingExtraError {extra_hint('train')}"]
     assert done.stdout.splitlines() == expected, done.stderr
 
 

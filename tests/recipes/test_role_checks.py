@@ -11,11 +11,11 @@ from role_entries import Extended
 from typer.testing import CliRunner
 
 import tokenmill
-from tokenmill import moved
 from tokenmill.alignment.planning.origins import max_tokens_at, sizes_at
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
+from tokenmill.migrations.entries import entry_in_digests
 from tokenmill.models.origins import model_at
 from tokenmill.recipes.role_checks import check_job
 from tokenmill.run_folder.jobs.ports import ROLES, role
@@ -162,7 +162,7 @@ def test_plan_treats_options_missing_from_custom_config_as_unknown_values(name, 
 
 def test_entry_keeps_its_role_under_its_old_import_path():
     entry = "tokenmill.training.checkpointing.pretrained.run_import"
-    origin = InputOrigin(entry=moved.first_name(entry))
+    origin = InputOrigin(entry=entry_in_digests(entry))
     assert origin.entry != entry
     assert (origin.role.name, origin.role.model_from) == ("import", "model")
     assert InputOrigin(entry="uninstalled.trainer.run").role.name == ""
@@ -188,7 +188,7 @@ def test_library_code_neither_hardcodes_entry_names_nor_mentions_stale_ones():
         for name in re.findall(r"^def (run\w*)\(\s*config: \w+, task: Task\s*\)", text, re.MULTILINE)
     }
     assert {"tokenmill.training.trainer.run", "tokenmill.tokens.merge.run_order"} <= entries
-    names = entries | set(map(moved.first_name, entries))
+    names = entries | set(map(entry_in_digests, entries))
     found = []
     for path, text in texts.items():
         # testing has the recipe of the executors' contract

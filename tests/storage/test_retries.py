@@ -11,7 +11,8 @@ import pytest
 
 from tokenmill.errors import EndpointError, NetworkError
 from tokenmill.executors.sites.site import Mail
-from tokenmill.inference.endpoint import Clock, Endpoint, EndpointConfig
+from tokenmill.inference.configs import EndpointConfig
+from tokenmill.inference.endpoint import Clock, Endpoint
 from tokenmill.operations import notify
 from tokenmill.operations.alerts.outbox import Outbox
 from tokenmill.run_folder.files.events import Event

@@ -38,8 +38,8 @@ def source_read_once():
     """Runs on SLURM freeze all of tokenmill, and gangs hash it; tests edit only copies of it."""
     read_once = functools.cache(archives.tokenmill_files)
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("snapshot", "updates"):
-            patch.setattr(f"tokenmill.executors.frozen.{module}.tokenmill_files", lambda: dict(read_once()))
+        for module in ("frozen.snapshot", "control.code_updates"):
+            patch.setattr(f"tokenmill.executors.{module}.tokenmill_files", lambda: dict(read_once()))
         digest_once = functools.cache(versions.read_code_digest)
         patch.setattr("tokenmill.executors.gangs.roll_call.read_code_digest", digest_once)
         yield

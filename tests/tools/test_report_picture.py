@@ -2,15 +2,16 @@
 
 import pytest
 
-from tokenmill.run_folder.reporting.page import page_section, whole_page
+from tokenmill.run_folder.reporting.markup import Html
+from tokenmill.run_folder.reporting.page import card, full_page
 
-PAGE = whole_page(
+PAGE = full_page(
     "report",
     [
-        '<header><h1>mine</h1><dl class="facts"><dt>run folder</dt><dd>/home/me/run</dd></dl></header>',
-        page_section("Results", "scores"),
-        page_section("Jobs", "the graph"),
-        '<section id="job-train"><h2>train <span>complete</span></h2>the curves</section>',
+        Html('<header><h1>mine</h1><dl class="facts"><dt>run folder</dt><dd>/home/me/run</dd></dl></header>'),
+        card("Results", "scores"),
+        card("Jobs", "the graph"),
+        Html('<section id="job-train"><h2>train <span>complete</span></h2>the curves</section>'),
     ],
 )
 

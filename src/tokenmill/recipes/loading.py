@@ -18,6 +18,8 @@ from tokenmill.executors.references.named_files import find, is_path, named_file
 from tokenmill.executors.references.task_limit import with_task_limits
 from tokenmill.executors.sites.section import SiteSection
 from tokenmill.executors.sites.site import Site, build_site
+from tokenmill.migrations.entries import rename_entries
+from tokenmill.migrations.sites import SETTING_MARKER
 from tokenmill.recipes.building import build_job, build_recipe
 from tokenmill.recipes.corpus.english_filters import refuse_english_filters
 from tokenmill.recipes.corpus.phone_languages import require_language_model
@@ -54,12 +56,6 @@ from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.run_folder.secrets.declared import build_redactor
 from tokenmill.run_folder.secrets.streams import hide_in_streams
 
-_NEWER_SETTING_MARKER = "#tokenmill>=0.8 "
-"""Marks a line of a site file that earlier releases must take for a comment.
-
-A run's frozen code reads the installed site file, also after an upgrade, and refuses keys that it does not
-know. The marked lines are in the file itself, so that a copy of a shipped site keeps them.
-"""
 _RECIPES = "configs/recipes"
 _RECIPE_ALIASES = {
     "grpo": "verifiable-rewards",
@@ -253,10 +249,11 @@ def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inp
     # These two calls only validate the sections `options` and `tracking`.
     read_options(values)
     yaml_values.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
+    jobs = rename_entries(file.jobs)
     draft = RecipeDraft(
         name=file.name,
-        jobs=resolve_job_references(file.jobs, file.jobs, values.place.at("jobs")),
-        jobs_with_references=file.jobs,
+        jobs=resolve_job_references(jobs, jobs, values.place.at("jobs")),
+        jobs_with_references=jobs,
         inputs=file.inputs,
         secrets=file.secrets,
         place=values.place,
@@ -403,14 +400,13 @@ def locate_site(name: str) -> Place:
 
 
 def _read_site_file(url: str) -> yaml_values.Values:
-    return yaml_values.load_yaml(url, line_marker=_NEWER_SETTING_MARKER)
+    return yaml_values.load_yaml(url, line_marker=SETTING_MARKER)
 
 
 def read_portable_site(name: str) -> dict[str, Any]:
     """Return the keys of a site's file, for the copy that a datatrove run keeps in its folder.
 
-    The copy has no key ``hardware``. A datatrove run makes no estimates for GPUs, and the frozen code of a
-    run that 0.7 started would refuse that key.
+    The copy has no key ``hardware``, since a datatrove run makes no estimates for GPUs.
     """
     mapping: dict[str, Any] = {
         "name": load_site(name).name,

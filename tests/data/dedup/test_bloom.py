@@ -16,10 +16,8 @@ from tokenmill.data.dedup.bloom import (
     BloomConfig,
     BloomFilterConfig,
     FillConfig,
-    insert,
     items_of,
     line_hashes,
-    look_up,
     read_header,
     run_fill,
     run_filter,
@@ -156,8 +154,6 @@ def test_bloom_false_positive_rate_matches_theory(rate: float, num_hashes: int) 
     items = chance.integers(0, 2**64, 50_000, np.uint64)
     bloom.add(items, 0)
     assert bloom.has(items).all()
-    assert look_up(bloom.bits, items, num_hashes).all()  # the released functions
-    assert insert(bloom.bits, items, num_hashes).all()
     theory = (1 - np.exp(-num_hashes * 50_000 / config.num_bits)) ** num_hashes
     found = bloom.has(chance.integers(0, 2**64, 2_000_000, np.uint64)).mean()
     assert abs(found - theory) < 0.1 * theory

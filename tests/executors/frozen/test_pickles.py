@@ -161,12 +161,10 @@ def test_pickling_error_names_the_variable_that_cannot_be_pickled():
 @pytest.mark.parametrize(
     ("name", "stored"),
     [
-        ("paths", "5c562aab2a93b54b3223dc030265fb84"),
-        ("config:load_yaml", "dc7a0265a11c10b59271ab0c0f9347c9"),
-        ("storage:FileInfo", "54ade68463bea27cfbb9640e20e04dac"),
-        ("data.formats.html:is_html", "0095770aba5823ff384522d82869b7d6"),
-        ("run_folder.reporting.units", "e437bc933d05eee26c46254fa2955317"),
+        ("errors", "65cbb367de0a0578629b106a96cac1fe"),
+        ("data.document:Document", "96dcd940033ca9a2644e9b142a79759d"),
+        ("executors.capabilities:Scheduler", "aae7c45574c8d7cc5597d2c9894e4b96"),
     ],
 )
-def test_digests_of_moved_tokenmill_objects_equal_their_stored_values(name, stored):
+def test_digests_of_the_manuals_classes_equal_their_stored_values(name, stored):
     assert Digester().digest(pkgutil.resolve_name(f"tokenmill.{name}")).hex() == stored

@@ -2,9 +2,7 @@
 
 import torch
 
-from tokenmill.run_folder.reporting.telemetry import Report
 from tokenmill.training.monitoring.metrics import (
-    add_to_report,
     format_log_line,
     model_flops_utilization,
     peak_flops,
@@ -66,15 +64,3 @@ def test_training_log_line_has_expected_format() -> None:
 
 def test_peak_memory_on_cpu_is_in_a_plausible_range() -> None:
     assert 10e6 < peak_memory_bytes(torch.device("cpu")) < 1e12
-
-
-def test_training_report_plots_only_the_recorded_metrics() -> None:
-    report = Report()
-    add_to_report(report, [RECORD, {**RECORD, "step": 4, "heldout_loss": 2.75}])
-    assert report.figures[0]["lines"] == {"training": [[3, 2.5], [4, 2.5]], "held out": [[4, 2.75]]}
-    assert [figure["title"] for figure in report.figures] == [
-        "Loss",
-        "Learning rate",
-        "Gradient norm",
-        "Training speed",
-    ]

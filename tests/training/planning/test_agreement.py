@@ -134,7 +134,7 @@ def test_trainer_ignores_hardware_description_of_a_different_gpu_with_warning(st
 
 
 def test_resumed_training_warns_when_auto_chosen_parallel_options_change(start, tmp_path, inputs, caplog):
-    one(tmp_path, inputs, stop_after=2)  # like earlier releases, it leaves checkpoints and no record
+    one(tmp_path, inputs, stop_after=2)  # it leaves checkpoints and no record
     config = config_of("llama-8b")
     caplog.clear()
     start(config, 8)
@@ -142,11 +142,7 @@ def test_resumed_training_warns_when_auto_chosen_parallel_options_change(start, 
     start(config, 8, load_hardware("h200"))
     assert "parallel.sharding was gradients and is optimizer" in caplog.text
     caplog.clear()
-    (tmp_path / "progress/options.json").unlink()
-    start(replace(config, triton=False), 8)
-    assert "parallel.recompute was none and is selective" in caplog.text
-    caplog.clear()
-    start(replace(config, triton=False), 8)
+    start(config, 8, load_hardware("h200"))
     assert not caplog.text
 
 
