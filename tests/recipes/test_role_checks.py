@@ -192,9 +192,7 @@ def test_library_code_neither_hardcodes_entry_names_nor_mentions_stale_ones():
     found = []
     for path, text in texts.items():
         # testing has the recipe of the executors' contract
-        if path.parts[0] in ("recipes", "cli", "testing", "compat") or not re.search(
-            r"\.run\w*(?![\w(])", text
-        ):
+        if path.parts[0] in ("recipes", "cli", "testing") or not re.search(r"\.run\w*(?![\w(])", text):
             continue
         for node in ast.walk(ast.parse(text)):
             if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):
