@@ -12,7 +12,7 @@ from typing import Any
 from tokenmill import storage
 from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
-from tokenmill.config.values import Place
+from tokenmill.config.values import Place, build, nearest
 from tokenmill.errors import ConfigError
 from tokenmill.executors.references.named_files import find, is_path, named_files
 from tokenmill.executors.references.task_limit import with_task_limits
@@ -239,7 +239,7 @@ def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inp
         optional = [name for name in written_inputs if written_inputs[name] == []]
     parsed = yaml_values.parse_overrides(overrides)
     values, pending = apply_overrides(values, parsed)
-    file = yaml_values.build(_RecipeFile, values.mapping, values.place)
+    file = build(_RecipeFile, values.mapping, values.place)
     # From here on, errors and plans quote the inputs, so secrets in them must be hidden.
     hide_in_streams(build_redactor([file.inputs, file.jobs], {}, ()).text)
     if not file.jobs and not file.benchmarks:
@@ -248,7 +248,7 @@ def read_draft(values: yaml_values.Values, overrides: Sequence[str], *, need_inp
         )
     # These two calls only validate the sections `options` and `tracking`.
     read_options(values)
-    yaml_values.build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
+    build(TrackingConfig, file.tracking or {}, values.place.at("tracking"))
     jobs = rename_entries(file.jobs)
     draft = RecipeDraft(
         name=file.name,
@@ -391,7 +391,7 @@ def _suggest_recipes(typed: str) -> str:
     # such as extract and export.
     word = typed.lower().replace("_", "-").partition("-")[0]
     related = [name for name in names if any(part.startswith(word) for part in name.split("-"))]
-    return yaml_values.nearest(typed, related)
+    return nearest(typed, related)
 
 
 def locate_site(name: str) -> Place:

@@ -12,7 +12,8 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tokenmill.config.yaml_values import build, load_yaml
+from tokenmill.config.values import build
+from tokenmill.config.yaml_values import load_yaml
 from tokenmill.data.classifiers.package_index import Archive, download, obtain_archive
 from tokenmill.executors.references.finder import HOME
 from tokenmill.run_folder.listing.samples import locate_cache
