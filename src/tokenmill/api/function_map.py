@@ -22,7 +22,6 @@ from tokenmill.api.arguments import (
     path_text,
 )
 from tokenmill.api.driving import RunMode
-from tokenmill.api.flags import read_keyword_flags
 from tokenmill.api.map_changes import ChangeOptions
 from tokenmill.api.mapping import MapOptions, MapRun, load_map, read_outcomes, start_map
 from tokenmill.api.notifications import NotifyOptions
@@ -30,6 +29,7 @@ from tokenmill.api.objects.functions import name_function
 from tokenmill.api.options import output_of_function
 from tokenmill.api.running import DriverKeywords, build_placement
 from tokenmill.errors import ConfigError, ItemError, JobError, MapError
+from tokenmill.recipes.flags.typed import read_keyword_flags
 
 _WHERE = "tokenmill.map"
 _MAX_NAMED = 5

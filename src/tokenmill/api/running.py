@@ -21,7 +21,7 @@ from tokenmill.api.arguments import (
     path_text,
 )
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.flags import has_filled_ranks, read_keyword_flags, resolve_flags
+from tokenmill.api.flags import resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.edits import follow_object_edits
 from tokenmill.api.objects.recipe_keywords import store_keywords, store_overrides
@@ -33,8 +33,9 @@ from tokenmill.api.runs import Run
 from tokenmill.config.yaml_values import Override, load_yaml
 from tokenmill.errors import ConfigError, TokenmillError
 from tokenmill.executors.main_module import names_in_main
+from tokenmill.recipes.flags.allocation import has_filled_ranks
 from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, list_kept_flags
-from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.flags.typed import TypedFlag, read_keyword_flags
 from tokenmill.run_folder.jobs.job import Recipe
 
 

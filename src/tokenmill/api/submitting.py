@@ -18,7 +18,7 @@ import yaml
 from tokenmill import storage
 from tokenmill.api.command_checks import build_check, print_findings
 from tokenmill.api.driving import RecipeRun, RunMode, start_run
-from tokenmill.api.flags import ImpliedFlag, print_note, resolve_flags
+from tokenmill.api.flags import print_note, resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output
 from tokenmill.api.placement import PlacementOptions, make_executor
@@ -35,7 +35,7 @@ from tokenmill.mapping.restarts import check_takes_arguments, fill_arguments, fi
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
-from tokenmill.recipes.flags.typed import TypedFlag
+from tokenmill.recipes.flags.typed import ImpliedFlag, TypedFlag
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.references import escape_references
 from tokenmill.run_folder.files.paths import is_run

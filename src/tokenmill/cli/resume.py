@@ -22,7 +22,7 @@ from tokenmill.api.driving import (
     releasing,
     start_run,
 )
-from tokenmill.api.flags import print_flag_values, print_note, wants_filling
+from tokenmill.api.flags import print_flag_values, print_note
 from tokenmill.api.hardware import list_budget_overrides
 from tokenmill.api.notifications import NotifyOptions, load_notify_options
 from tokenmill.api.options import (
@@ -47,7 +47,7 @@ from tokenmill.executors.control.trust import confirm_remote_modules, confirm_ru
 from tokenmill.executors.frozen.snapshot import has_other_release
 from tokenmill.executors.references.checkpoint_names import choose_step, open_history, parse_step_name
 from tokenmill.operations.repeating import use_repeated_modules
-from tokenmill.recipes.flags.allocation import FILL_FLAG
+from tokenmill.recipes.flags.allocation import FILL_FLAG, wants_filling
 from tokenmill.recipes.flags.resources import COUNTS
 from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.run_folder.files.paths import locate_run_file

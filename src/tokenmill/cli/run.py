@@ -10,7 +10,7 @@ import typer
 from tokenmill import recipes, storage
 from tokenmill.api.changes import refuse_other_inputs
 from tokenmill.api.driving import RunMode, load_run, start_run
-from tokenmill.api.flags import has_filled_ranks, print_flag_values, print_note
+from tokenmill.api.flags import print_flag_values, print_note
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import Output, SetOption
 from tokenmill.api.placement import PlacementOptions
@@ -20,6 +20,7 @@ from tokenmill.cli.command import RecipeArgument, RunOption, SweepOption
 from tokenmill.cli.recipe_flags import current_line, read_flag_overrides, recipe_command
 from tokenmill.config.yaml_values import load_yaml, parse_overrides
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.recipes.flags.allocation import has_filled_ranks
 from tokenmill.recipes.flags.outline import read_mapping
 from tokenmill.run_folder.files.paths import is_run
 

@@ -21,7 +21,6 @@ import yaml
 from tokenmill import recipes, storage
 from tokenmill.api.arguments import build_overrides, called_from_python
 from tokenmill.api.driving import RunMode
-from tokenmill.api.flags import ImpliedFlag, read_keyword_flags
 from tokenmill.api.mapping import MapOptions, load_map, start_map
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.options import output_of_function
@@ -35,6 +34,7 @@ from tokenmill.executors.sites.site import Site, site_file_values
 from tokenmill.mapping.submitit import supervisor
 from tokenmill.mapping.submitit.call import NOTICE, CallSettings
 from tokenmill.mapping.submitit.slurm_ids import write_srun_wrapper
+from tokenmill.recipes.flags.typed import ImpliedFlag, read_keyword_flags
 from tokenmill.run_folder.jobs.job import Resources
 
 _SECTION = "submitit"

@@ -12,4 +12,5 @@ Only the overrides are saved with a run, so no later code knows of flags::
     trl_values    the values that TRL names differently, also used by ``convert``
     tables        several text columns, and a JSON schema
     translation   turns flags into overrides
+    description   says which values the flags have set
 """

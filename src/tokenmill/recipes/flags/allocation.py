@@ -9,10 +9,23 @@ from typing import Any
 
 from tokenmill.executors.capabilities import AllocatedNode
 from tokenmill.recipes.flags.outline import read_mapping
+from tokenmill.recipes.flags.standard import find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
 
 FILL_FLAG = "fill-allocation"
 _MEGABYTE = 2**20
+
+
+def wants_filling(flags: Sequence[TypedFlag]) -> bool:
+    """Return whether the last ``--fill-allocation`` among the flags is on."""
+    switches = [flag.read_switch() for flag in flags if find_standard_name(flag.name) == FILL_FLAG]
+    return bool(switches) and switches[-1]
+
+
+def has_filled_ranks(flags: Sequence[TypedFlag]) -> bool:
+    """Return whether ``--fill-allocation`` chooses the number of ranks, because no other flag sets it."""
+    names = {find_standard_name(flag.name) for flag in flags}
+    return wants_filling(flags) and not names & {"gpus", "ntasks"}
 
 
 def choose_filling_flags(

@@ -1,6 +1,8 @@
 """``TypedFlag``, a flag as the user typed it, with methods that parse its value for a recipe key."""
 
+import os
 import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -125,3 +127,23 @@ class TypedFlag:
 
 def _name_type(schema: Schema) -> str:
     return referred_name(schema) or str(schema.get("type", "any"))
+
+
+class ImpliedFlag(TypedFlag):
+    """A flag that a command has derived itself. Like a recipe's request, it yields to the flags of a site."""
+
+
+def read_keyword_flags(keywords: Mapping[str, Any]) -> list[TypedFlag]:
+    """Convert the keyword arguments of a Python call into flags. Keywords that are None are skipped.
+
+    >>> [flag.words for flag in read_keyword_flags({"lr": 1e-4, "lora": True, "data": ["a", "b"]})]
+    [('0.0001',), ('true',), ('a', 'b')]
+    """
+    flags = []
+    for name, value in keywords.items():
+        items = value if isinstance(value, list | tuple) and value else [value]
+        if all(isinstance(item, str | os.PathLike) for item in items):
+            flags.append(TypedFlag(name, tuple(map(os.fspath, items)), repr(value)))
+        elif value is not None:
+            flags.append(TypedFlag(name, (yaml_values.format_value(value, name),), f"{value!r:.200}"))
+    return flags
