@@ -6,7 +6,7 @@ from tokenmill.cli.generate import _read_prompts
 from tokenmill.errors import InputError
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_prompt_file_is_read_in_common_encodings_and_line_endings(encoding, end, tmp_path):
     (tmp_path / "p").write_bytes(end.join(["Grüße", "", '{"prompt": "a\u2028b"}']).encode(encoding))

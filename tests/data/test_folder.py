@@ -213,7 +213,7 @@ def test_stray_files_without_text_are_skipped(read, shard_bytes):
         assert words in summary
 
 
-def test_encoding_is_detected_separately_for_each_text_file_in_a_folder(read, write):
+def test_text_files_of_a_folder_in_other_encodings_are_skipped_until_the_encoding_is_named(read, write):
     texts = {
         "cp1251": "Паромщик перевозит людей через реку каждый день.",
         "cp1252": "Viele Grüße aus München, die Äpfel kosten 3 €.",
@@ -222,10 +222,12 @@ def test_encoding_is_detected_separately_for_each_text_file_in_a_folder(read, wr
     }
     files = {f"{name}.txt": text.encode(name) for name, text in texts.items()}
     ids, summary = read(files)
-    assert ids == list(files)
-    assert "encoding of 3 documents was guessed" in summary
-    with pytest.warns(UserWarning, match="guessed_"):
-        assert [each.text for each in tokenmill.read_documents(write(files))] == list(texts.values())
+    assert ids == ["utf-8.txt"]
+    for words in ("cp1251.txt: unknown_encoding", "cp1252.txt", "euc_jp.txt", "--encoding"):
+        assert words in summary
+    named = write({name: files[name] for name in ("cp1252.txt", "utf-8.txt")})
+    found = {document.id: document.text for document in tokenmill.read_documents(named, encoding="cp1252")}
+    assert (found["cp1252.txt"], found["utf-8.txt"]) == (texts["cp1252"], texts["utf-8"])
 
 
 def test_file_without_read_permission_is_skipped_and_other_edits_change_the_digest(read, write, monkeypatch):
@@ -329,9 +331,8 @@ def test_mbox_file_is_split_across_shards_without_losing_messages(read, tmp_path
     assert JobFolder(str(tmp_path / "job")).num_shards() == 2
 
 
-def test_text_file_that_its_guessed_encoding_cannot_decode_is_skipped(read, monkeypatch):
-    monkeypatch.setattr("tokenmill.data.text.encodings.guess_file_encoding", lambda _: "cp1252")
-    ids, summary = read(NOTES | {"a.txt": "Grüße".encode("cp850")})
+def test_utf16_text_file_without_a_byte_order_mark_is_skipped(read):
+    ids, summary = read(NOTES | {"a.txt": "Pears".encode("utf-16-le")})
     assert ids == list(NOTES)
     assert "a.txt: unknown_encoding" in summary
 
@@ -379,12 +380,12 @@ def test_email_attachment_is_removed_with_its_message_but_not_counted_as_a_split
 
 
 @pytest.mark.parametrize("num_plain", [0, 9000])
-def test_encoding_of_a_csv_file_in_a_mixed_folder_is_detected_separately(write, num_plain):
+def test_csv_file_in_another_encoding_is_skipped_in_a_mixed_folder(read, num_plain):
     texts = ["Rent"] * num_plain + ["Gebühr für März", "Büromöbel für die Küche"]
     table = "Datum;Text\r\n" + "".join(f"1.3.;{text}\r\n" for text in texts)
-    with pytest.warns(UserWarning, match="guessed_cp1252"):
-        found = list(tokenmill.read_documents(write(NOTES | {"z.csv": table.encode("cp1252")})))
-    assert [each.text for each in found[len(NOTES) :]] == texts
+    ids, summary = read(NOTES | {"z.csv": table.encode("cp1252")}, 10**6)
+    assert ids == list(NOTES)
+    assert "z.csv: unknown_encoding" in summary
 
 
 @pytest.mark.parametrize(("name", "pack"), [("a.txt", bytes), ("a.txt.gz", gzip.compress)])

@@ -78,7 +78,7 @@ FORMS = {
     "plain.csv": PLAIN.encode(),
     "UPPER.CSV": PLAIN.rstrip().encode(),
     "packed.csv.gz": gzip.compress(as_csv()),
-    **{f"{name}.csv": as_csv(encoding=name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    **{f"{name}.csv": as_csv(encoding=name) for name in ("utf-8-sig", "utf-16", "utf-32")},
     "mac.csv": as_csv(lineterminator="\r", quoting=csv.QUOTE_ALL),
     "semicolons.csv": as_csv(delimiter=";"),
     "declared.csv": b"sep=;\r\n" + as_csv(delimiter=";"),

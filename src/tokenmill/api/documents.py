@@ -86,18 +86,18 @@ def read_pieces(
     )
     try:
         yield from readers.read_documents(pieces, options, account)
-        account.check_encodings(_WHERE)
+        account.check_encodings()
         if not accepts_loss:
             _check_loss(account, problems)
     except (InputError, FormatError) as error:
         error.scope_fix(FixScope(arguments="reader"))
         raise
-    for reason, count in account.noted.items():
-        if reason.startswith(("replaced_bytes", "guessed_")):
-            warnings.warn(
-                f"texts that are not UTF-8: {count:,} ({reason}); pass encoding=NAME to name their encoding",
-                stacklevel=2,
-            )
+    if count := account.noted.get("replaced_bytes"):
+        warnings.warn(
+            f"texts that are not UTF-8: {count:,} (replaced_bytes); "
+            "pass encoding=NAME to name their encoding",
+            stacklevel=2,
+        )
     if problems:
         warnings.warn(
             f"records that could not be read: {num_problems:,}; the first is {problems[0]}", stacklevel=2

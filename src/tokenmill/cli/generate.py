@@ -429,19 +429,22 @@ def _read_prompts(file: str, encoding: str = "") -> list[str | Conversation]:
 def _lines_of(file: str, encoding: str) -> list[str]:
     """Read a file's lines in a Unicode encoding or the given ``encoding``, or raise InputError."""
     from tokenmill.data.formats.reading import ReaderConfig
-    from tokenmill.data.formats.text_encoding import form_of
+    from tokenmill.data.formats.text_encoding import OtherEncodingError, form_of
 
     try:
         data = Path(file).read_bytes()
-        form = form_of(data, ReaderConfig(encoding=encoding).encoding)  # the config checks the name
+        form = form_of(data, ReaderConfig(encoding=encoding).encoding, file)  # the config checks the name
         return re.split(r"\r\n?|\n", data[form.mark_bytes :].decode(form.encoding))
     except OSError as error:
         raise InputError("the prompts cannot be read", where=file, got=str(error.strerror)) from error
+    except OtherEncodingError as error:
+        fix = "pass the file's encoding, such as --encoding utf-16-le; or save the file as UTF-8"
+        raise InputError("the file contains text that is not valid UTF-8", where=file, fix=fix) from error
     except UnicodeDecodeError as error:
         raise InputError(
             "the file contains text that is not valid UTF-8",
             where=f"{file}, byte {error.start}",
-            expected="UTF-8 or UTF-16",
+            expected="UTF-8, a byte order mark, or a named encoding",
             fix="pass the file's encoding, such as --encoding cp1252; or save the file as UTF-8",
         ) from error
 

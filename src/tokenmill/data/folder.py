@@ -24,13 +24,12 @@ from tokenmill.data.formats.account import WITHOUT_TEXT, Account, WholeInput
 from tokenmill.data.formats.columns import MissingColumnError
 from tokenmill.data.formats.containers import read_whole
 from tokenmill.data.formats.json_tables import WholeTableError
-from tokenmill.data.formats.lines import read_lines_of
+from tokenmill.data.formats.lines import stored_text
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
-from tokenmill.data.formats.text import may_guess_encoding
+from tokenmill.data.formats.text_encoding import OtherEncodingError, has_other_encoding
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.source_files.reader import suggest_recipe
-from tokenmill.data.text.encodings import decode_by_guess, find_superset
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece, Task, TaskStopped
 from tokenmill.run_folder.ledger import JobFolder, open_job_folder
@@ -56,7 +55,6 @@ _SOURCE_FIXES = {
     "archive": "unpack it",
     "unknown_type": "rename it with the extension of its format, or convert it",
 }
-_SAMPLE_BYTES = 1 << 17
 _XML_HEAD_BYTES = 1 << 16
 
 
@@ -119,42 +117,57 @@ def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Itera
         yield from read(file, source)
 
 
-def read_in_likely_encoding(
+def read_if_decodable(
     read: _Read, found: FileType, file: BinaryIO, source: ReadContext
 ) -> Iterator[ReadItem]:
-    """Yield the documents of a CSV or JSON file, guessing the encoding where that is allowed.
+    """Yield the documents of a text, CSV or JSON file, unless it is in an encoding that nobody has named.
 
-    This is used for files in a folder of documents.
+    Such a file is skipped if it is one of the documents of a folder. Otherwise the account fails the job.
     """
-    piece = source.piece
     account = source.account
-    is_whole_file = piece.end - piece.start >= piece.num_bytes
-    is_document = found.group == "table" or source.config.input_kind == "documents"
-    guess = None
-    if is_whole_file and is_document and may_guess_encoding(source):
-        guess = decode_by_guess(_sample_non_ascii_lines(file, source))
-    if guess is None:
-        yield from read(file, source)
-        return
-    text, encoding = guess
-    if "\ufffd" in text:
-        account.skip_file(piece, "unknown_encoding", "(save it as UTF-8)")
-        return
-    config = replace(source.config, encoding=find_superset(encoding))
-    for document in read(file, replace(source, config=config, max_column_rows=1)):
-        account.note(f"guessed_{encoding}")
-        yield document
+    if _is_one_of_documents(found, source):
+        if not source.is_first:  # the shard that has the start of a text file reads all of it
+            return
+        if _is_in_other_encoding(file, source):
+            _skip_undecodable(file, source)
+            return
+    yield from read(file, source)
+    # In a long file, the texts with invalid bytes may be rare. Then the valid texts decide.
+    if account.suspects_other_encoding and _is_in_other_encoding(file, source):
+        account.other_encodings.add(source.piece.url)
 
 
-def _sample_non_ascii_lines(file: BinaryIO, source: ReadContext) -> bytes:
-    """Return a sample of the file's non-ASCII lines, from which its encoding can be guessed."""
-    sample = bytearray()
-    for _, line in read_lines_of(file, source.uncounted()):
-        if not bytes(line).isascii():
-            sample += bytes(line) + b"\n"
-        if len(sample) > _SAMPLE_BYTES:
-            break
-    return bytes(sample)
+def _is_one_of_documents(found: FileType, source: ReadContext) -> bool:
+    """Return whether a file is one of a folder's documents, unlike a file that may hold a whole corpus."""
+    config = source.config
+    survey = source.account.files.survey
+    is_declared = config.input_kind == "documents"
+    if config.text_unit != "file" or not survey.is_documents or (survey.num_readable < 2 and not is_declared):
+        return False
+    if found.format == "text":
+        return True
+    is_whole_file = source.piece.end - source.piece.start >= source.piece.num_bytes
+    return is_whole_file and (found.group == "table" or is_declared)
+
+
+def _is_in_other_encoding(file: BinaryIO, source: ReadContext) -> bool:
+    """Return whether a file is not UTF-8, and neither its byte order mark nor the user says what it is."""
+    whole_file = replace(source.uncounted(), piece=replace(source.whole().piece, start=0))
+    try:
+        text = stored_text(file, whole_file)
+    except OtherEncodingError:
+        return True
+    return not source.config.encoding and has_other_encoding(text.blocks(file))
+
+
+def _skip_undecodable(file: BinaryIO, source: ReadContext) -> None:
+    """Record a file that cannot be decoded as skipped, with the reason."""
+    with contextlib.suppress(OtherEncodingError):
+        if b"\0" in stored_text(file, source.uncounted()).head:
+            source.account.skip_file(source.piece, "binary", "(the file is not text)")
+            return
+    detail = "(save it as UTF-8, or name its encoding: --encoding NAME)"
+    source.account.skip_file(source.piece, "unknown_encoding", detail)
 
 
 def _expects_rows(config: ReaderConfig) -> bool:

@@ -21,9 +21,8 @@ _MODULES = {
     "code_source": ("dulwich.repo",),
     "extract": (
         "tokenmill.data.terms_of_use.places",
-        "tokenmill.data.text.utf8",
         "fastwarc.stream_io",
-        "resiliparse.parse.encoding",
+        "w3lib.encoding",
     ),
     "mediawiki": ("mwparserfromhell",),
     "mend_text": ("ftfy",),

@@ -145,12 +145,14 @@ def read_again(piece: Piece, config: ReaderConfig) -> Iterator[Document]:
 
     The result does not depend on which other files the job's input held.
     """
-    account = Account(find_input=lambda _: WholeInput(pieces=[piece]), guesses_encodings=False)
+    account = Account(find_input=lambda _: WholeInput(pieces=[piece]))
     # Try a workbook as rows first, since the office converter's limits do not apply to the rows of a dataset.
     if find_type(piece.url).format == "xlsx":
         with contextlib.suppress(InputError):
             return iter(list(read_documents([piece], config)))
-    return read_documents([piece], replace(config, input_kind="documents"), account)
+    # A named encoding keeps the file from being skipped for its invalid bytes.
+    as_document = replace(config, input_kind="documents", encoding=config.encoding or "utf-8")
+    return read_documents([piece], as_document, account)
 
 
 def number_documents(
@@ -216,8 +218,8 @@ def _read_pieces(
             read = functools.partial(folder.read_xml, read)
         if folder.is_dispensable(planned_piece, file_type, survey, config):
             read = functools.partial(folder.read_what_is_left, read)
-        if survey.is_documents and file_type.format in ("csv", "jsonl"):
-            read = functools.partial(folder.read_in_likely_encoding, read, file_type)
+        if file_type.format in ("csv", "jsonl", "text"):
+            read = functools.partial(folder.read_if_decodable, read, file_type)
         if _is_forbidden(planned_piece) and account.allows_damage and survey_input().is_documents:
             account.skip_file(planned_piece, "no_permission", "(you have no permission to read it)")
             continue

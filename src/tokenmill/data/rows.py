@@ -21,6 +21,7 @@ from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.columns import object_of
 from tokenmill.data.formats.lines import text_lines
 from tokenmill.data.formats.reading import ReaderConfig
+from tokenmill.data.formats.text_encoding import OtherEncodingError
 from tokenmill.data.formats.xlsx import SHEET_FIX
 from tokenmill.data.readers import read_as, read_batches
 from tokenmill.errors import InputError
@@ -164,13 +165,16 @@ def read_strictly(
     account = Account(on_broken=refuse_broken)
     try:
         for document in read_as("entries" if is_list else "records", [piece], config, account):
-            if not account.noted:  # after invalid bytes, reading continues only to guess the encoding
-                yield document.position, document.metadata
+            if account.noted:
+                raise build_encoding_error(piece, option)
+            yield document.position, document.metadata
+    except OtherEncodingError as error:
+        raise build_encoding_error(piece, option, "utf-16-le") from error
     except InputError as error:
         error.fill(SHEET_FIX, option.format("sheet", "NAME") or "hide the other sheets, or save one as CSV")
         raise
     if account.noted:
-        raise build_encoding_error(piece, account, option)
+        raise build_encoding_error(piece, option)
 
 
 def refuse_broken(where: str, what: str) -> None:
@@ -184,20 +188,19 @@ def refuse_broken(where: str, what: str) -> None:
     )
 
 
-def build_encoding_error(piece: Piece, account: Account, option: str) -> InputError:
+def build_encoding_error(piece: Piece, option: str, example: str = "cp1252") -> InputError:
     """Build the error for a file with bytes that could not be decoded.
 
     ``option`` is the template described in ``read_strictly``.
     """
-    guess = account.other_encodings.get(piece.url)
     fix = "save the file as UTF-8"
     if option:
-        fix = f"{option.format('encoding', guess or 'cp1252')}, if that is the file's encoding; or {fix}"
+        fix = f"{option.format('encoding', example)}, if that is the file's encoding; or {fix}"
     return InputError(
         "the file contains text that is not valid UTF-8",
         where=piece.url,
-        expected="UTF-8, UTF-16, UTF-32, or a named encoding",
-        got=f"perhaps {guess}" if guess else "bytes that cannot be decoded",
+        expected="UTF-8, a byte order mark, or a named encoding",
+        got="bytes that cannot be decoded",
         fix=fix,
     )
 

@@ -107,7 +107,6 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
 
     def read_blocks() -> Iterator[Document]:
         reader = _block_reader(config.reader)
-        account.guesses_encodings = False  # training decodes the files again, and must get the same text
         for number, block in enumerate(blocks):
             for position, document in number_documents(task, [block], reader, account):
                 locations[id(document)] = number, position

@@ -155,5 +155,5 @@ print(len(characters.form_slot.signatures), characters.character_tables.cache_in
 
 def test_modules_preloaded_for_text_extraction_can_be_imported():
     names = list(preloading.list_modules({"blocks": [{"kind": "extract", "extractor": "fast"}]}))
-    assert "tokenmill.data.text.utf8" in names
+    assert "w3lib.encoding" in names
     assert all(map(importlib.import_module, names))

@@ -77,7 +77,6 @@ FORMS = {
     "German Excel": b"\xef\xbb\xbfsep=;\r\n" + table(";", comma=True).encode(),
     "old Mac": table(ends="\r").encode(),
     "pipes": table("|", "\n").encode(),
-    "UTF-16 without a mark": table().encode("utf-16-be"),
     "UTF-32": table().encode("utf-32"),
     "title": ("Guests of the café\r\n\r\n" + table()).encode(),
     "capitals": table().replace("text", "Text ", 1).encode(),

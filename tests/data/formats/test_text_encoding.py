@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from tokenmill.data.formats.text_encoding import form_of
 from tokenmill.data.readers import Account, ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
@@ -32,7 +31,6 @@ FORMS: dict[str, bytes] = {
     "CR": lines(end="\r").encode(),
     "UTF-16": lines(end="\r\n").encode("utf-16"),
     "UTF-16 BE": b"\xfe\xff" + lines().encode("utf-16-be"),
-    "UTF-16 without a mark": lines().encode("utf-16-le"),
     "UTF-32": lines(end="\r").encode("utf-32"),
     "gzip": gzip.compress(lines().encode("utf-8-sig")),
     "bzip2": bz2.compress(lines()[:900].encode()) + bz2.compress(lines()[900:].encode()),
@@ -70,21 +68,33 @@ def test_file_in_a_legacy_encoding_is_rejected_unless_the_encoding_is_given(
     list(read_documents(pieces[:1], None, account))
     with pytest.raises(
         FormatError,
-        match=rf"not valid UTF-8[\s\S]*{encoding}[\s\S]*--encoding .*jobs.read.config.reader.encoding",
+        match=r"not valid UTF-8[\s\S]*old.jsonl[\s\S]*--encoding .*jobs.read.config.reader.encoding",
     ):
-        account.check(Job(name="read", entry="a.b"))
+        account.check(Job(name="read", entry="a.b", tolerance=Tolerance(broken_share=1)))
 
 
 def test_each_invalid_byte_in_a_utf8_file_becomes_one_replacement_character(
     tmp_path: Path, whole: Whole
 ) -> None:
     path = tmp_path / "a.txt"
-    path.write_bytes("Déjà vu, très bien".encode() + b" caf\xe9 and 5 \x80.")
+    path.write_bytes("Déjà vu, très bien, déjà goûté, déjà".encode() + b" caf\xe9 and 5 \x80.")
     account = Account()
     assert [d.text for d in read_documents(whole(path), None, account)] == [
-        "Déjà vu, très bien caf\ufffd and 5 \ufffd."
+        "Déjà vu, très bien, déjà goûté, déjà caf\ufffd and 5 \ufffd."
     ]
-    account.check(Job(name="read", entry="a.b", tolerance=Tolerance(broken_share=1)))
+    account.check(Job(name="read", entry="a.b"))
+    assert account.noted == {"replaced_bytes": 1}
+
+
+@pytest.mark.parametrize(("first", "is_refused"), [(["plain"], True), (RUSSIAN, False)])
+def test_rare_invalid_texts_are_stray_bytes_only_if_the_other_texts_show_utf8(
+    tmp_path: Path, whole: Whole, first: list[str], is_refused: bool
+) -> None:
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(lines(first + ["plain"] * 2000).encode() + lines(["café"] * 11).encode("cp1252"))
+    account = Account()
+    list(read_documents(whole(path), None, account))
+    assert bool(account.other_encodings) == is_refused
 
 
 def test_an_unknown_encoding_is_refused() -> None:
@@ -93,11 +103,17 @@ def test_an_unknown_encoding_is_refused() -> None:
             ReaderConfig(encoding=name)
 
 
-@pytest.mark.parametrize(
-    ("head", "encoding"), [(b"", "utf-8"), (b"\0" * 99, "utf-8"), (b"a\0" * 9, "utf-16-le")]
-)
-def test_file_encoding_is_detected_from_its_first_bytes(head: bytes, encoding: str) -> None:
-    assert form_of(head).encoding == encoding
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le"])
+def test_wide_characters_without_a_byte_order_mark_need_their_encoding_named(
+    tmp_path: Path, whole: Whole, encoding: str
+) -> None:
+    path = tmp_path / "a.txt"
+    path.write_bytes(RUSSIAN[0].encode(encoding))
+    for wrong in ("", "cp1252", "utf-16"):
+        with pytest.raises(FormatError, match=r"(?s)a\.txt.*--encoding utf-16-le"):
+            list(read_documents(whole(path), ReaderConfig(encoding=wrong)))
+    [document] = read_documents(whole(path), ReaderConfig(encoding=encoding))
+    assert document.text == RUSSIAN[0]
 
 
 @pytest.mark.parametrize("pack", [bz2.compress, lzma.compress])

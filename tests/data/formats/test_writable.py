@@ -9,7 +9,6 @@ from tools.lib.fuzzing.documents import read_and_write, warc
 
 from tokenmill.data.formats.archives import Headers
 from tokenmill.data.formats.json_text import values_in
-from tokenmill.data.text.encodings import decode_html
 
 
 def read(path, data):
@@ -45,11 +44,6 @@ def test_json_trailing_commas_are_removed_but_commas_in_strings_are_kept(tmp_pat
     records = [b'{"n": [1,], "text": %s, "m": [-Infinity, ],}' % json.dumps(text).encode() for text in texts]
     for data in (b"".join(records), b"\n".join(records), b"[%s]" % b",".join(records)):
         assert [each["text"] for each in read(tmp_path / "a.jsonl", data)] == texts
-
-
-def test_html_encoding_is_detected_from_text_after_an_unclosed_script_tag():
-    page = '<script src="a.js"/><p>' + "Жители долины взвесили свой урожай в понедельник. " * 9
-    assert decode_html(page.encode("cp1251"), "iso-8859-1")[0] == page
 
 
 def test_repeated_headers_are_joined_in_order():

@@ -94,11 +94,11 @@ def test_xlsx_cell_outside_the_table_is_tolerated_and_percentages_are_not_rounde
 @pytest.mark.parametrize(
     ("text", "encoding"), [("Where is the café?", "cp1252"), ("Где находится ближайшее кафе?", "cp1251")]
 )
-def test_csv_reader_reports_the_likely_encoding_of_a_non_utf8_file(tmp_path, text, encoding):
+def test_csv_reader_reports_a_non_utf8_file(tmp_path, text, encoding):
     (tmp_path / "a.csv").write_text(f"text\n{text}\n{text}\n", encoding=encoding)
     account = Account()
     read(tmp_path / "a.csv", account)
-    assert list(account.other_encodings.values()) == [encoding]
+    assert account.other_encodings == {str(tmp_path / "a.csv")}
 
 
 def test_merged_xlsx_cell_gives_its_value_to_every_row_it_spans(tmp_path):

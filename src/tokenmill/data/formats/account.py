@@ -7,7 +7,6 @@ compares the counts with the job's tolerance.
 
 import contextlib
 import functools
-import re
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.document import Document
 from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.progress import ReadProgress
-from tokenmill.data.text.encodings import guess_file_encoding
-from tokenmill.errors import FOR_ONE_JOB, FormatError, TokenmillError
+from tokenmill.data.formats.text_encoding import ByteCounts, OtherEncodingError
+from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.run_folder.jobs.job import Job, Piece
 from tokenmill.run_folder.listing.file_types import InputKind, InputSurvey, find_type, survey_input
 
@@ -25,12 +24,10 @@ WITHOUT_TEXT = ("media", "empty_file", "description")
 _MAX_SHOWN = 5
 _MAX_HELD = 100
 """Maximum number of log messages about a file that are held back until it is known whether it is skipped."""
-_SAMPLE_BYTES = 1 << 16
-_REPLACED = re.compile("\ufffd{1,4}")  # one broken character gives up to one U+FFFD per byte
 _MAX_INVALID_SHARE = 0.01
 """Share of texts with invalid bytes above which another encoding is suspected."""
-_MIN_VALID = 4
-"""Valid non-ASCII characters per broken sequence that a text needs to count as UTF-8."""
+_MAX_STRAY_SEQUENCES = 10
+"""Number of invalid byte sequences above which the whole file is checked, however many texts it has."""
 
 
 def _format_files(files: dict[str, str]) -> str:
@@ -53,12 +50,7 @@ class _Replaced:
     """Statistics on the texts that are not valid UTF-8, within the file range that is being read."""
 
     texts: int = 0
-    errors: int = 0
-    """The number of invalid byte sequences, which became U+FFFD."""
-    valid: int = 0
-    """The number of valid non-ASCII characters in these texts."""
-    sample: bytes = b""
-    """A sample of the texts' raw bytes, from which their real encoding is guessed."""
+    counts: ByteCounts = field(default_factory=ByteCounts)
 
 
 @dataclass(kw_only=True)
@@ -134,8 +126,6 @@ class Account:
     find_input: Callable[[Piece], WholeInput] | None = None
     """Returns the whole input that a file belongs to. If this is None, every file must be readable."""
     files: _Files = field(default_factory=_Files)
-    guesses_encodings: bool = True
-    """Whether text files in a folder of documents may have encodings that the user has not named."""
     allows_damage: bool = True
     """Whether a damaged document may be skipped."""
     num_wiki_sentences: int = field(default=0, kw_only=True)
@@ -151,8 +141,8 @@ class Account:
     """Stored bytes of the file ranges that were read."""
     lost_bytes: int = 0
     """The part of ``num_bytes`` that could not be read because of damage."""
-    other_encodings: dict[str, str] = field(default_factory=dict)
-    """The guessed encoding of each file whose texts are not Unicode, by URL."""
+    other_encodings: set[str] = field(default_factory=set)
+    """The URLs of the files that are not UTF-8, and whose encoding the user has not named."""
     on_broken: Callable[[str, str], None] = lambda where, what: None
     """Called with the location and problem of each broken record."""
     on_passed_over: Callable[[str, str], None] = lambda where, what: None
@@ -323,23 +313,20 @@ class Account:
         is_pdf_or_empty = all(reason.startswith("pdf_") for reason in counts)
         if not is_pdf_or_empty and not num_documents and piece.end - piece.start >= piece.num_bytes:
             self.lost_files[piece.url] = _format_counts(counts)
-        # Many invalid sequences and few valid non-ASCII characters suggest another encoding, and not damage.
-        if (
-            replaced.errors > 1
-            and replaced.valid < _MIN_VALID * replaced.errors
-            and replaced.texts > _MAX_INVALID_SHARE * num_documents
-        ):
-            self.other_encodings[piece.url] = guess_file_encoding(replaced.sample)
+        if replaced.counts.is_other_encoding and replaced.texts > _MAX_INVALID_SHARE * num_documents:
+            self.other_encodings.add(piece.url)
 
-    def replace(self, data: bytes, text: str) -> None:
-        """Record that ``data`` is invalid UTF-8 and was decoded to ``text`` with U+FFFD."""
+    def replace(self, data: bytes) -> None:
+        """Record a text that is invalid UTF-8, and was decoded with U+FFFD."""
         self.note("replaced_bytes")
-        replaced = self._replaced
-        replaced.texts += 1
-        replaced.errors += len(_REPLACED.findall(text))
-        replaced.valid += len(text) - len(text.encode("ascii", "ignore")) - text.count("\ufffd")
-        if len(replaced.sample) < _SAMPLE_BYTES:
-            replaced.sample += data[:_SAMPLE_BYTES] + b"\n"
+        self._replaced.texts += 1
+        self._replaced.counts.add(data)
+
+    @property
+    def suspects_other_encoding(self) -> bool:
+        """Whether the file range that is being read has more than a few invalid byte sequences."""
+        counts = self._replaced.counts
+        return counts.is_other_encoding and counts.num_invalid > _MAX_STRAY_SEQUENCES
 
     def check(self, job: Job) -> None:
         """Raise if more of the input is missing than a job tolerates.
@@ -362,8 +349,7 @@ class Account:
                 got=_format_files(self.lost_files),
                 fix=f"{remedy}; to continue without the missing data: {setting}.tolerance.lost_files=true",
             )
-        if job.tolerance.broken_share < 1:
-            self.check_encodings(where, job.name)
+        self.check_encodings(job.name)
         share = max(job.tolerance.broken_share, self.broken_share)
         if self.exceeds(share):
             broken = self.count_broken()
@@ -394,19 +380,14 @@ class Account:
         has_too_many_broken = self.count_broken().total() > share * self._count_records()
         return has_too_many_broken or self.lost_bytes > share * self.num_bytes
 
-    def check_encodings(self, where: str, job: str = "JOB") -> None:
-        """Raise FormatError if files seem to be in an encoding that the user has not specified."""
+    def check_encodings(self, job: str = "JOB") -> None:
+        """Raise FormatError if files are in an encoding that the user has not named."""
         if not self.other_encodings:
             return
-        guess = min(self.other_encodings.values())
-        raise FormatError(
-            "the input contains text that is not valid UTF-8",
-            where=where,
-            expected="UTF-8, UTF-16, UTF-32, or a named encoding",
-            got=_format_files({url: f"perhaps {name}" for url, name in self.other_encodings.items()}),
-            fix=f"--encoding {guess}, if that is the encoding{FOR_ONE_JOB}"
-            f"--set jobs.{job}.config.reader.encoding={guess}",
-        )
+        shown = sorted(self.other_encodings)[:_MAX_SHOWN]
+        if num_more := len(self.other_encodings) - len(shown):
+            shown.append(f"{num_more} more")
+        raise OtherEncodingError.for_files(", ".join(shown), job=job)
 
     def check_share(self, most: float) -> None:
         """Raise FormatError if the share of broken records exceeds ``most``."""

@@ -38,12 +38,15 @@ def _repair_text(text: str, encoding: str, account: Account) -> str:
         # Some surrogate does not stand for an invalid byte, so it is half of a UTF-16 pair.
         return _join_surrogates(text, account)
     if encoding:
-        return data.decode(encoding, "replace")
+        decoded = data.decode(encoding, "replace")
+        if "\ufffd" in decoded:
+            account.note("replaced_bytes")
+        return decoded
     try:
         return _join_surrogates(data.decode("utf-8", "surrogatepass"), account)
     except UnicodeDecodeError:
         repaired = data.decode("utf-8", "replace")
-    account.replace(data, repaired)
+    account.replace(data)
     return repaired
 
 

@@ -185,11 +185,11 @@ def stored_text(file: BinaryIO, source: ReadContext) -> StoredText:
     if decompressed is not None and not source.is_first:
         return StoredText(head=b"", whole=iter(()))
 
-    # Detect the encoding and the line ends from the start of the text.
+    # The start of the text has the byte order mark, if any, and shows the line ends.
     file.seek(0)
     head_blocks = _head_blocks(_plain_blocks(file) if decompressed is None else decompressed)
     head = b"".join(block for block in head_blocks if block)[:HEAD_BYTES]
-    form = form_of(head, source.config.encoding)
+    form = form_of(head, source.config.encoding, source.piece.url)
     utf8_head = next(as_utf8(iter([head]), form)) or b""
     is_splittable = decompressed is None and form.encoding == "utf-8"
     if is_splittable:

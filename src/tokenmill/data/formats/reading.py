@@ -149,10 +149,9 @@ class ReaderConfig:
     digests: Literal["ignore", "count", "drop"] = "count"
     """Action for WARC records with a wrong digest: keep them, keep and count them, or drop them."""
     encoding: str = added("")
-    """Encoding of text files that are not Unicode, such as ``cp1252``.
+    """Encoding of text files that are not UTF-8 and have no byte order mark, such as ``cp1252``.
 
-    If empty, all files must be Unicode, except in a folder of documents. There, the encoding of each text,
-    CSV or JSON file is guessed.
+    If empty, such a file is an error. In a folder of documents, it is skipped and named.
     """
     text_unit: Literal["file", "line", "paragraph"] = "file"
     """The unit of a plain text file that becomes a document. Paragraphs are separated by blank lines."""

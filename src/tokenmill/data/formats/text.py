@@ -1,7 +1,6 @@
 """Read plain text files, with one document per file, line or paragraph.
 
-In a folder of documents, the encoding of a file may be guessed, and a file that is too long is cut into
-parts.
+In a folder of documents, a file that is too long is cut into parts.
 """
 
 import itertools
@@ -12,7 +11,6 @@ from typing import BinaryIO
 from tokenmill.data.document import Document
 from tokenmill.data.formats.lines import read_lines_of, stored_text
 from tokenmill.data.formats.reading import ReadContext
-from tokenmill.data.text.encodings import decode_by_guess
 from tokenmill.run_folder.listing.file_formats import COMPRESSIONS
 from tokenmill.run_folder.listing.file_types import find_type
 
@@ -107,38 +105,13 @@ def _read_paragraphs(file: BinaryIO, source: ReadContext, is_whole_file: bool) -
         yield start, b"\n".join(lines)
 
 
-def may_guess_encoding(source: ReadContext) -> bool:
-    """Return whether a file's encoding may be guessed.
-
-    This needs a file that is one document in a folder of documents, and no configured encoding. A file that
-    holds a whole corpus is too much to risk on a guess.
-    """
-    if source.config.text_unit != "file" or source.config.encoding:
-        return False
-    survey = source.account.files.survey
-    is_declared = source.config.input_kind == "documents"
-    is_document = survey.is_documents and (survey.num_readable > 1 or is_declared)
-    return source.account.guesses_encodings and is_document
-
-
 def _document(
     data: bytes, position: int, source: ReadContext, *, is_file: bool = False
 ) -> Iterator[Document]:
-    """Yield the document for a text, or nothing if the text is blank or its file is skipped."""
+    """Yield the document for a text, or nothing if the text is blank."""
     if not data.strip():
         return
-    guess = decode_by_guess(data) if may_guess_encoding(source) else None
-    if guess is None:
-        text = source.repair(data.decode("utf-8", "surrogateescape"))
-    elif b"\0" in data:
-        source.account.skip_file(source.piece, "binary", "(the file is not text)")
-        return
-    elif "\ufffd" in guess[0]:  # the guessed encoding could not decode every byte
-        source.account.skip_file(source.piece, "unknown_encoding", "(save it as UTF-8)")
-        return
-    else:
-        text, encoding = guess
-        source.account.note(f"guessed_{encoding}")
+    text = source.repair(data.decode("utf-8", "surrogateescape"))
     name = source.piece.name
     source.account.documents += 1
     yield Document(name if is_file else f"{name}/{position}", text, "", {}, source.piece.file_index, position)

@@ -1,25 +1,33 @@
-"""Detect the encoding and line ends of text files, and convert them to UTF-8 with LF.
+"""Convert text files to UTF-8 with LF, and tell stray bytes from another encoding.
 
-The line readers use this module. The encoding is the first of these that applies:
-
-    byte order mark ─> zeros of UTF-16 and UTF-32 ─> UTF-8 ─> ``reader.encoding`` otherwise
+The line readers use this module. A file is in the encoding of its byte order mark. Without a mark it is
+UTF-8, or else in ``reader.encoding``. No encoding is guessed: a file that is none of these is refused.
 
 UTF-8 is not converted, so such a file can be split anywhere. Other files are decoded from their start.
 """
 
 import codecs
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from tokenmill.data.formats.containers import Blocks
+from tokenmill.errors import FOR_ONE_JOB, FormatError
 from tokenmill.storage import find_byte_order_mark
 
 HEAD_BYTES = 1 << 16
 _LINE_END = re.compile(rb"\r?\n|\r(?!\n|$)")
 """Matches a line end. A CR at the end of the bytes does not count, since an LF may follow it."""
-_MIN_ZERO_SHARE = 0.05
-"""Minimum share of ASCII characters in UTF-16 text of any script. Each of them has a zero byte."""
+_ZEROS = re.compile(rb"\0+")
+_MIN_ZERO_SHARE = 0.025
+"""Minimum share of zero bytes in UTF-16 text of any script. Each space and line end has one."""
+_MAX_STRAY_ZEROS = 2
+_PADDING = b"\0" * 8
+"""Binary and damaged files have such runs of zero bytes, and UTF-16 and UTF-32 text does not."""
+_INVALID = re.compile("[\udc80-\udcff]{1,4}")  # one broken character has up to four bytes
+_MIN_VALID = 4
+"""Valid non-ASCII characters per invalid sequence that a text needs to count as UTF-8."""
+_ENOUGH_CHARACTERS = 10_000
+"""Number of non-ASCII characters after which the rest of a file need not be checked."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,29 +45,89 @@ class TextForm:
 UTF8 = TextForm()
 
 
-def form_of(head: bytes, encoding: str = "") -> TextForm:
-    """Detect a text's encoding and line ends from its first bytes, which may end mid-character.
+class OtherEncodingError(FormatError):
+    """Files are not UTF-8, and neither a byte order mark nor the user has named their encoding."""
 
-    ``encoding`` is used if the text is not Unicode.
+    @classmethod
+    def for_files(cls, files: str, example: str = "cp1252", job: str = "JOB") -> "OtherEncodingError":
+        """Build the error for some files, with an example of an encoding's name."""
+        return cls(
+            "the input contains text that is not valid UTF-8",
+            where=files,
+            expected="UTF-8, a byte order mark, or a named encoding",
+            fix=f"save it as UTF-8, or name its encoding, such as --encoding {example}{FOR_ONE_JOB}"
+            f"--set jobs.{job}.config.reader.encoding={example}",
+        )
+
+
+@dataclass(kw_only=True)
+class ByteCounts:
+    """How well some bytes fit UTF-8."""
+
+    num_invalid: int = 0
+    """The number of invalid byte sequences."""
+    num_valid: int = 0
+    """The number of valid non-ASCII characters."""
+
+    def add(self, data: bytes) -> None:
+        """Count some more bytes."""
+        if data.isascii():
+            return
+        try:
+            text = data.decode("utf-8", "surrogatepass")  # ``characters`` joins such surrogates
+        except UnicodeDecodeError:
+            text, num_invalid = _INVALID.subn("", data.decode("utf-8", "surrogateescape"))
+            self.num_invalid += num_invalid
+        self.num_valid += len(text) - len(text.encode("ascii", "ignore"))
+
+    @property
+    def is_other_encoding(self) -> bool:
+        """Whether the invalid bytes are too many to be stray bytes in UTF-8."""
+        return self.num_invalid > 1 and self.num_valid < _MIN_VALID * self.num_invalid
+
+
+def has_other_encoding(blocks: Iterable[bytes | None]) -> bool:
+    """Return whether a whole text has too many invalid bytes to be UTF-8."""
+    counts = ByteCounts()
+    for block in blocks:
+        counts.add(block or b"")
+        if counts.num_invalid + counts.num_valid > _ENOUGH_CHARACTERS:
+            break
+    return counts.is_other_encoding
+
+
+def form_of(head: bytes, encoding: str = "", url: str = "") -> TextForm:
+    """Return a text's encoding and line ends, given its first bytes, which may end mid-character.
+
+    ``encoding`` applies only to a text that is not UTF-8, so that an input may have files of both kinds.
+
+    Raises:
+        OtherEncodingError: the file ``url`` has the zero bytes of UTF-16 or UTF-32, but neither a byte order
+            mark nor ``encoding`` says which. Such bytes can be valid UTF-8, so no later check would notice.
     """
-    mark, marked_encoding = find_byte_order_mark(head)
-    name = marked_encoding or _wide_encoding(head)
+    mark, name = find_byte_order_mark(head)
+    if not name and _has_wide_characters(head):
+        name = codecs.lookup(encoding).name if encoding else ""
+        if name != "utf-8" and not name.endswith(("-le", "-be")):
+            raise OtherEncodingError.for_files(url, "utf-16-le")
     if not name:
         name = "utf-8" if not encoding or _is_utf8(head) else encoding
-    text = head if name == "utf-8" else codecs.getincrementaldecoder(name)("replace").decode(head).encode()
+    try:
+        text = (
+            head if name == "utf-8" else codecs.getincrementaldecoder(name)("replace").decode(head).encode()
+        )
+    except UnicodeError as error:  # the codecs utf-16 and utf-32 need a byte order mark
+        raise OtherEncodingError.for_files(url, "utf-16-le") from error
     first_end = _LINE_END.search(text)
     ends_with_cr = first_end is not None and first_end[0] == b"\r"
     return TextForm(encoding=name, mark_bytes=len(mark), ends_with_cr=ends_with_cr)
 
 
-def _wide_encoding(head: bytes) -> str:
-    """Detect UTF-16 or UTF-32 without a byte order mark by its zero bytes. Returns "" for other text."""
-    zero_counts = [head[offset::4].count(0) for offset in range(4)]
-    threshold = max(1.0, _MIN_ZERO_SHARE * len(head) / 4)
-    # For each byte position modulo 4, "0" means that it is often zero.
-    pattern = "".join("0" if count >= threshold else "." for count in zero_counts)
-    encodings = {".0.0": "utf-16-le", "0.0.": "utf-16-be", ".000": "utf-32-le", "000.": "utf-32-be"}
-    return encodings.get(pattern, "")
+def _has_wide_characters(head: bytes) -> bool:
+    """Return whether the zero bytes of a text are spread as in UTF-16 and UTF-32."""
+    if b"\0" not in head or _PADDING in head:
+        return False
+    return len(_ZEROS.findall(head)) > max(_MAX_STRAY_ZEROS, _MIN_ZERO_SHARE * len(head))
 
 
 def _is_utf8(head: bytes) -> bool:
@@ -70,7 +138,7 @@ def _is_utf8(head: bytes) -> bool:
     return True
 
 
-def as_utf8(blocks: Blocks, form: TextForm) -> Blocks:
+def as_utf8(blocks: Iterator[bytes | None], form: TextForm) -> Iterator[bytes | None]:
     """Convert a text, from its first byte on, to UTF-8 with LF and no byte order mark."""
     blocks = _without_mark(blocks, form.mark_bytes)
     if form.encoding != "utf-8":
@@ -78,19 +146,19 @@ def as_utf8(blocks: Blocks, form: TextForm) -> Blocks:
     return with_lf(blocks) if form.ends_with_cr else blocks
 
 
-def with_lf(blocks: Blocks) -> Blocks:
+def with_lf(blocks: Iterator[bytes | None]) -> Iterator[bytes | None]:
     """Replace CR by LF."""
     return (block and block.replace(b"\r", b"\n") for block in blocks)
 
 
-def _without_mark(blocks: Blocks, mark_bytes: int) -> Iterator[bytes | None]:
+def _without_mark(blocks: Iterator[bytes | None], mark_bytes: int) -> Iterator[bytes | None]:
     """Remove the byte order mark from the first block."""
     for block in blocks:
         yield block[mark_bytes:] if block and mark_bytes else block
         mark_bytes = 0
 
 
-def _transcode(blocks: Blocks, encoding: str) -> Iterator[bytes | None]:
+def _transcode(blocks: Iterator[bytes | None], encoding: str) -> Iterator[bytes | None]:
     """Convert blocks from ``encoding`` to UTF-8. A None block marks a gap after damage, and is kept."""
     decoder = codecs.getincrementaldecoder(encoding)("replace")
     for block in blocks:

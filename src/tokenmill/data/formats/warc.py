@@ -182,7 +182,7 @@ def _document(page: "_Page", headers: Any, where: str, source: ReadContext) -> D
         document.text, details = extracted
         details = details | source.read_signals(b"", "", page.http_head, url)
     elif wants_text(source):  # a WET file has neither headers nor tags
-        document.text, encoding = decode_html(page.payload, page.charset)
+        document.text, encoding = decode_html(page.payload, page.charset or "utf-8")
         details = {"encoding": encoding}
     else:
         data, encoding = recode_html(page.payload, page.charset)

@@ -1,6 +1,7 @@
 """Check that bytes are valid UTF-8 without decoding them (RFC 3629, section 4).
 
-``encodings`` uses this as a fast path, because most web pages need no conversion.
+``flat_lines`` uses this to pass the texts of JSON lines on as bytes. Decoding them only to check them would
+slow down tokenization.
 """
 
 import numpy as np
@@ -14,7 +15,7 @@ _ESCAPE = 0x1B
 def is_plain_utf8(data: bytes) -> bool:
     """Return whether bytes are valid UTF-8 that can be used without further checks.
 
-    The result is False if they contain NUL or ESC, which hint at other encodings. It is also False unless the
+    The result is False if they contain NUL or ESC, which JSON forbids. It is also False unless the
     first three bytes and the last byte are ASCII, which lets the kernel ignore the edges.
     """
     edge_bytes = data[:3] + data[-1:]

@@ -53,7 +53,10 @@ def open_dump(file: BinaryIO, source: ReadContext) -> tuple[bytes, Iterator[XmlC
     """
     if is_bzip2(file):
         head = b"".join(_take_head(block.text for block in read_blocks(file, 0)))
-        if not head or form_of(head[:HEAD_BYTES]).encoding == "utf-8":
+        if (
+            not head
+            or form_of(head[:HEAD_BYTES], source.config.encoding, source.piece.url).encoding == "utf-8"
+        ):
             return head, _read_bzip2_chunks(file, source)
     text = stored_text(file, source)
     # `whole` is None for a file that can be read from any offset.

@@ -259,15 +259,16 @@ def _describe_unused(unused: Counter[str], piece: Piece, config: ConversationsCo
 
 
 def _read_rows(piece: Piece, config: ConversationsConfig, account: Account) -> Iterator[tuple[str, Row]]:
-    """Yield the rows of a piece, and raise an error at the end if any bytes could not be decoded.
+    """Yield the rows of a piece, and raise an error if any bytes could not be decoded.
 
     No row is yielded from the first replaced character on, since no answer could match such text.
     """
     for place, row in read_chat_rows([piece], config.reader, config.columns, account):
-        if "replaced_bytes" not in account.noted:  # after that, keep reading only to guess the encoding
-            yield place, row
+        if "replaced_bytes" in account.noted:
+            break
+        yield place, row
     if "replaced_bytes" in account.noted:
-        raise build_encoding_error(piece, account, "--{0} {1} (in a job: conversations.reader.{0})")
+        raise build_encoding_error(piece, "--{0} {1} (in a job: conversations.reader.{0})")
 
 
 def _check_counts(counts: Counter[str], first_by_reason: Mapping[str, str], *, is_whole: bool) -> None:

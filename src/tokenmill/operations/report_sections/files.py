@@ -23,8 +23,6 @@ _TEXT_WARNINGS = {
     "first run a recipe with the `extract` block, such as own-model or web.",
     "empty_text_documents": "There was no text to tokenize in {}, so the shards hold only their begin and "
     "end tokens, if any. To leave them out, remove the rows without text from the original input.",
-    "read/noted/guessed_": "The encoding of {} was guessed, which can garble a short text. To be sure, save "
-    "text files as UTF-8, or name their encoding: --encoding NAME.",
     "dedup/rows_without_text": "There was no text to compare in {}, and such rows are all kept. To compare "
     "more columns: --text-column NAME NAME.",
     "batch/rows_without_text": "The prompt column is empty in {}, so the answer is empty too.",

@@ -75,9 +75,9 @@ class _Policy(email.policy.Compat32):
 
 
 def decode_text(data: bytes, charset: str | None = None) -> str:
-    """Decode text with its declared charset, or else detect the charset as for a web page.
+    """Decode text with its declared charset, or else as a web page.
 
-    Detection is used if the charset is missing, fails, or is ISO 8859-1, which is a common default.
+    The latter applies if the charset is missing, fails, or is ISO 8859-1, which is a common default.
     """
     if charset and charset != "iso-8859-1":
         with contextlib.suppress(LookupError, ValueError):
