@@ -124,7 +124,7 @@ def test_verdict_wording_matches_heldout_and_general_ability_measurements(after,
     for loss, cost in {2.001: "no clear cost", 2.1: "a small cost"}.items():
         final = replace(evidence.final, general=losses([loss] * 8))
         assert cost in describe_details(replace(evidence, final=final))[0]
-    assert "began in a release" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
+    assert "has no measurement" in describe_outcome(replace(evidence, first=None, measurements={}))[0]
 
 
 @pytest.mark.not_quick

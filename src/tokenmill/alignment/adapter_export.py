@@ -55,7 +55,7 @@ def collect_adapter(url: str, place: str) -> tuple[dict[str, bytes], Tuning]:
     files = {name: storage.read_bytes(storage.join(url, name)) for name in names if name in wanted}
     where = storage.join(url, TUNING_NAME)
     tuning = Tuning.from_record(parse_companion(TUNING_NAME, files.pop(TUNING_NAME, b"{}"), where), where)
-    # Earlier releases recorded the fingerprint of the base model only in the merged checkpoint.
+    # If the adapter's record lacks the fingerprint of the base model, the merged checkpoint may have it.
     if job and tuning.trained_on is None:
         merged = job.at("progress", "result")
         if has_index(merged):

@@ -854,7 +854,7 @@ def _read_history(urls: Mapping[str, str], defaults: PromptDefaults) -> Tuning:
     )
     if tuning.trained_on is not None:
         return tuning
-    # An earlier release's record names the base of the first stage, which need not be the adapter's.
+    # A record without ``trained_on`` names the base of the first stage, which need not be the adapter's.
     options = parse_companion(CONFIG_NAME, storage.read_bytes(urls[CONFIG_NAME]), urls[CONFIG_NAME])
     name = str(options.get("base_model_name_or_path") or "")
     return replace(tuning, base_name=name, base_revision=str(options.get("revision") or ""))

@@ -275,7 +275,7 @@ def _summarize_terms(seeds: Sequence[Records], num_samples: int) -> dict[str, di
     # The scores of all seeds, by term and then by the index of the prompt.
     scores: dict[str, dict[int, list[float]]] = {}
     for answer_index, record in itertools.chain.from_iterable(map(enumerate, seeds)):
-        for name, score in record.get("terms", {}).items():  # earlier releases stored none
+        for name, score in record.get("terms", {}).items():  # a record may lack the key
             if score is not None:
                 scores.setdefault(name, {}).setdefault(answer_index // num_samples, []).append(score)
     means = {

@@ -326,7 +326,7 @@ class Examples:
         kind: the kind of the examples.
         max_tokens: the length limit for a prompt plus one answer, or 0 if a file does not record it.
         origin: how the examples were made. Only the held-out split has it, since its files are written
-            last, and earlier releases wrote none. The keys are:
+            last. A header may lack it. The keys are:
 
             * ``files``: the names of the files that the rows came from.
             * each of ``PROMPT_SETTINGS`` that all training rows share.

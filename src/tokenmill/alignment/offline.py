@@ -279,7 +279,7 @@ def _with_earlier_choices(chosen: TuningConfig, written: TuningConfig, start: St
     keys = ["learning_rate"]
     if earlier_options.get("max_total_tokens") == current_options.get("max_total_tokens"):
         keys.append("num_epochs")
-    earlier_choices = start.extra["counters"].get(SCHEDULE_COUNTER, {})  # earlier releases have none
+    earlier_choices = start.extra["counters"].get(SCHEDULE_COUNTER, {})  # a checkpoint may lack it
     kept = {
         key: earlier_choices[key]
         for key in keys

@@ -186,7 +186,7 @@ class Session:
         return replace(role, lora=lora)
 
     def _has_saved_mamba_output(self) -> bool:
-        """Return whether the job has saved adapters on Mamba-2's output, as earlier releases did."""
+        """Return whether the job has saved adapters on Mamba-2's output layer."""
         urls = [file.url for file in storage.list_files(self.task.progress_url)]
         if not any(url.endswith(f"/{INDEX_NAME}") for url in urls):
             resumed = open_resumed(self.task)

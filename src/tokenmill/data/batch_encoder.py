@@ -165,11 +165,7 @@ def _count_raw_pages(batch: Sequence[Document], utf8: Sequence[bytes]) -> int:
 
 def _warn_about_encoder(tokenizer: Tokenizer, task: Task) -> None:
     if tokenizer.ignored_options:
-        task.log.warning(
-            "the tokenizer.json sets %s, which is ignored; earlier releases applied it, so token shards "
-            "that they made with this tokenizer must be rebuilt in a new run folder",
-            tokenizer.ignored_options,
-        )
+        task.log.warning("the tokenizer.json sets %s, which is ignored", tokenizer.ignored_options)
     if tokenizer.encoder_note:
         task.log.warning("encoding with %s, which is slower: %s", tokenizer.encoder, tokenizer.encoder_note)
 

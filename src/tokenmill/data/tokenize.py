@@ -410,7 +410,7 @@ def _read_shard(task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> Ite
 
 
 def count_broken(task: Task, account: Account) -> None:
-    """Report what was read, and also count broken records under the names of earlier releases.
+    """Report what was read, and also count broken records under ``broken/``.
 
     Raises:
         FormatError: more of the input is missing than the job tolerates.

@@ -26,7 +26,7 @@ def merge_headers(headers: Mapping[str, Record], what: str) -> Record:
     Raises:
         IdentityError: the headers belong to different evaluations.
     """
-    # Take the union of both: a newer release knows the metrics of more benchmarks, and each shard lists only
+    # Take the union of both: a header may lack the metrics of some benchmarks, and each shard lists only
     # the sources that it read.
     metrics = {
         name: metric for header in headers.values() for name, metric in header.get("metrics", {}).items()
@@ -60,7 +60,7 @@ def _dump_settings(header: Record, metrics: Mapping[str, str]) -> str:
     """Serialize the parts of a header that must be equal in all shards."""
     settings = {key: value for key, value in header.items() if key not in (*_VARYING_KEYS, "sources")}
     settings["metrics"] = {**metrics, **header.get("metrics", {})}
-    config = {"as_chat": False, **header["config"]}  # the first release lacks the option
+    config = {"as_chat": False, **header["config"]}  # a stored header may lack the option
     if "writing" in config:
         config["writing"] = {"as_chat": False, **config["writing"]}
     return json.dumps(settings | {"config": config}, sort_keys=True)

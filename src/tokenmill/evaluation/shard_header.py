@@ -69,7 +69,7 @@ def make_header(config: EvaluateConfig, panel: ModelBackend, asker: TaskManager)
 def _describe_config(config: EvaluateConfig, backend: ModelBackend) -> dict[str, Any]:
     """Return the options on which the answers depend.
 
-    Options that older releases lacked are omitted at their defaults, so that their journals stay valid.
+    Some options are omitted at their defaults, so that journals whose headers lack them stay valid.
     """
     values: dict[str, Any] = dataclasses.asdict(config)
     del values["truncate"]  # it only decides whether the job starts

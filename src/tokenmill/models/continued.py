@@ -193,7 +193,7 @@ def _list_changes(start: TransformerConfig, model: TransformerConfig) -> list[st
 def without_origin(sizes: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return a model's plain config values, without those that only record where it came from.
 
-    Models that earlier releases imported lack those values, but are the same models.
+    The checkpoint of an imported model may lack those values, but holds the same model.
 
     >>> without_origin({"model_type": "mixtral", "experts": {"num_active": 2, "published_losses": {}}})
     {'experts': {'num_active': 2}}

@@ -114,7 +114,7 @@ def _check_usable(carried: Carried, where: str, *, is_wrapped: bool) -> None:
             "the model has no layers for multi-token prediction (MTP)",
             where=where,
             fix="use a model that was published or trained with MTP; "
-            "if an earlier release of tokenmill imported such a model, import it again",
+            "if such a model was imported without its MTP layers, import it again",
         )
     if is_wrapped:
         raise ConfigError(

@@ -123,7 +123,7 @@ class Tuning:
     examples: tuple[Mapping[str, Any], ...] = ()
     """Held-out questions of the last stage, with the model's answers before and after that stage."""
     has_all_stages: bool = True
-    """False if the first recorded stage is from a release that did not record the stages before it."""
+    """False if the first recorded stage may have had stages before it that the record lacks."""
     trained_on: Fingerprint | None = None
     """The weights on which an adapter was trained. None if they are unknown, or this is not an adapter."""
     nf4_dtype: str | None = None
@@ -157,7 +157,7 @@ class Tuning:
         if last_stage != TuningStage():
             stages.append(last_stage)
         values["merge_of"] = tuple(_read_part(part, where) for part in values.get("merge_of", ()))
-        # A record with stages but without this key is from a release that did not keep earlier stages.
+        # A record with stages but without this key holds only the last stages.
         values.setdefault("has_all_stages", not stages)
 
         # Check the values whose type alone does not make them valid.

@@ -47,7 +47,7 @@ except ImportError:  # the base install writes shards too
 
 FORMAT_VERSION = 3
 _PLAIN_VERSION = 2
-"""The version for shards without provenance, so that earlier releases can still read them."""
+"""The version for shards without provenance."""
 
 _MAGIC = SHARD_MAGIC
 _FOOTER_MAGIC = b"TMTOKEND"

@@ -30,7 +30,7 @@ from tokenmill.tokens.shards import TokenSource, document_borders
 IN_BLOCKS = "packs_in_blocks"
 """Checkpoint key that records whether ``best_fit`` packs large inputs in blocks.
 
-Earlier releases never packed in blocks.
+A checkpoint without the key was never packed in blocks.
 """
 _IGNORED = -100
 """The label that the loss ignores. It is repeated from ``kernels.cross_entropy``, which imports torch."""

@@ -291,13 +291,13 @@ class TrainingData:
             self.branch(state, 0)
 
     def _follow_packing(self, state: State) -> None:
-        """Pack whole shards if the checkpoint's run did so, as earlier releases did with ``best_fit``."""
+        """Pack whole shards if the checkpoint's run did so with ``best_fit``."""
         packings = {self._config.packing, state.extra.get("config", {}).get("packing")}
         if packings != {"best_fit"} or state.extra["counters"].get(IN_BLOCKS) or not self._in_blocks:
             return
         self._in_blocks = False
         if any(is_large(files, self._config.seq_len) for files in (*self._sources.values(), self._heldout)):
-            self._log.info("packing all shards whole, to keep the sample order of an earlier release")
+            self._log.info("packing all shards whole, to keep the sample order of the checkpoint")
             self.loader.use(self._build_streams())
             self.heldout = self._build_heldout_stream(self._heldout)
 

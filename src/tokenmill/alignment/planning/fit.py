@@ -21,7 +21,7 @@ from tokenmill.training.parallel_config import Recompute, ShardingKind
 from tokenmill.training.planning.fitting import MAX_SHARE
 
 CPU_MICROBATCH_TOKENS = 256
-"""The smallest microbatch that is chosen on a CPU, and the size in jobs that an earlier release began."""
+"""The smallest microbatch that is chosen on a CPU, and the size if none was chosen."""
 _LARGER_CPU_MICROBATCH_TOKENS = (1024, 512)
 """Every microbatch reads all weights and adds to all gradients. Larger sizes would save little more."""
 CPU_RESERVED_BYTES = 400_000_000

@@ -180,7 +180,7 @@ class WeightedSources:
             "counting the rows of the sources", lambda part: self._send_hashes(folder.plan()[part::num_parts])
         )
         limits = SharedStages(task, 1, key[16:32]).run("choosing rows", lambda _: self._send_limits(hashes))
-        sizes = gather(limits, "sizes", 1).ravel().tolist()  # empty if an earlier release made the choice
+        sizes = gather(limits, "sizes", 1).ravel().tolist()  # empty if the stage has stored only limits
         return gather(limits, "limits", 1).ravel().tolist(), dict(zip(self._sampled, sizes, strict=False))
 
     def _send_hashes(self, shards: Sequence[Shard]) -> Letters:

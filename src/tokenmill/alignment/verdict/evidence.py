@@ -38,7 +38,7 @@ class Probes:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
-        """Rebuild the probes from a checkpoint's state. Earlier releases stored fewer fields."""
+        """Rebuild the probes from a checkpoint's state, which may lack some fields."""
         kinds = {"general": Scores, "swapped": Scores, "right": Scores, "chance": Chance}
         parts = {name: kind(**state[name]) for name, kind in kinds.items() if state.get(name)}
         return cls(**{**state, **parts})

@@ -207,7 +207,7 @@ def _describe_unchanged(discarded: TuningEvidence) -> str:
 def _explain_absence(evidence: TuningEvidence) -> str:
     """Say why the outcome is unknown."""
     if evidence.first is None:
-        return "Unknown: the training began in a release that measured nothing before the first step."
+        return "Unknown: the training's checkpoint has no measurement from before the first step."
     if evidence.measurements:
         return "Unknown: no held-out row has a finite value both before and after the training."
     return "Unknown: no held-out row was measured, so nothing shows whether the training helped."

@@ -22,9 +22,9 @@ from tokenmill.data.words import lexicon, lexicon_of, normalise, words_of
 from tokenmill.data.words.hashes import Bytes, Hashes
 
 PLAIN = 1
-"""Flag in stored files: texts were compared in plain form. The first release compared raw texts."""
+"""Flag in stored files: texts were compared in plain form. Without it, raw texts were compared."""
 NUMBERS = 2
-"""Flag in stored files: numbers were distinguished. The first release treated all numbers as equal."""
+"""Flag in stored files: numbers were distinguished. Without it, all numbers were treated as equal."""
 
 # Scripts without spaces: few characters (Thai, Lao, Tibetan, Burmese, Khmer) or many (Chinese, Japanese).
 _SMALL_ALPHABETS = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"

@@ -95,7 +95,7 @@ class SignaturesConfig:
     priority: PriorityConfig = field(default_factory=PriorityConfig)
     """The rule that chooses which document of a cluster is kept."""
     numbers_alike: bool = added(False)
-    """Treat all numbers as equal in every text, as the papers and the first release do.
+    """Treat all numbers as equal in every text, as the papers do.
 
     If false, numbers are distinguished in texts such as tables, where at least one word in ten is a number.
     """

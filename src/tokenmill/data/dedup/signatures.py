@@ -54,7 +54,7 @@ class SystemPrompts(enum.IntEnum):
     """The treatment of conversations' system prompts in a file's hashes."""
 
     IGNORED = 0
-    """The documents may have some, but they were left out, as in all files from before 0.9."""
+    """The documents may have some, but they were left out, as in files without this field."""
     ABSENT = 1
     HASHED = 2
 

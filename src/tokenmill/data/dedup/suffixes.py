@@ -15,7 +15,7 @@ Version 1, little endian:
     32   num_units       uint64    below 2 ** 31
     40   num_suffixes    uint64
     48   tokenizer       32 bytes  SHA-256 of the tokenizer.json; zeros: units are bytes
-    80   made            uint32    how texts were compared: see ``compared``; 0 in files of the first release
+    80   made            uint32    how texts were compared: see ``compared``; 0 for raw texts
     84   zeros           44 bytes
     128  units           num_units · unit_bytes, then zeros up to a multiple of 8
     …    keys            num_documents · uint64

@@ -4,7 +4,7 @@ Version 1, little-endian: the magic ``TMTABLE``, the version, the kind, and the 
 rows. The rows follow, as 64-bit integers. Version 2 is the same with 32-bit integers.
 
 The field ``made`` after the row count has the flags of ``compared``, which record how the texts were
-compared. It is 0 where that does not matter, and in files of the first release.
+compared. It is 0 where that does not matter, and for raw texts with all numbers equal.
 """
 
 import contextlib
@@ -174,7 +174,7 @@ def comparison_flags(kind: str, tables: Iterable[Piece], default: int) -> int:
             url_by_flags.setdefault(TableFile(file, kind, piece.url).made, piece.url)
     if len(url_by_flags) > 1:
         raise FormatError(
-            "the deduplication tables were made by two releases that compare texts in different ways",
+            "the deduplication tables were made with different ways of comparing texts",
             where=" and ".join(url_by_flags.values()),
             fix="give the job that made them a new name in the recipe, so that it makes all of them again",
         )

@@ -110,7 +110,7 @@ class Url(Filter, takes_batches=True):
         bare_url = plain_url(url)
         host, rest = split_url(url)
         domains = list_domains(host)
-        # Lists compiled by earlier releases have their entries as they were typed, so also compare the URL in
+        # A stored list may have its entries as they were typed, so also compare the URL in
         # its unnormalized form.
         if not bare_url.isascii():
             domains += list_domains(bare_url.partition("/")[0])

@@ -11,7 +11,7 @@ The reader records these types, so that the table writers can restore them. The 
     ["dictionary", VALUE, INDEX, IS_ORDERED]
     ["feature", TYPE, FEATURE]             a ``datasets`` feature, such as an image or a class label
 
-Earlier releases stored only the first three forms, and Arrow's name of any other type.
+A stored layout may also have Arrow's name in place of any form but the first three.
 
 >>> merge_declared(["fixed_size_list", "float", 2], ["double"]), merge_declared("int8", "string")
 (['double'], None)

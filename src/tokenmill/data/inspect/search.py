@@ -209,7 +209,7 @@ def warn_of_missing_columns(url: str) -> None:
     """Log a warning if a zipped index covers only the documents' texts, and not their other columns."""
     if not holds_columns(url):
         _log.warning(
-            "only texts, ids and URLs are searched, since an earlier release built the index %s. To search "
+            "only texts, ids and URLs are searched, since the index %s has format 1. To search "
             "all columns, name the job that has the documents: tokenmill inspect RUN JOB --search QUERY",
             url,
         )

@@ -134,7 +134,7 @@ def _read(run_url: str, url: str) -> Removal:
 def write_removal(run_url: str, removal: Removal) -> None:
     """Write the record of a removal, replacing any record with the same number."""
     record = {"version": VERSION, **dataclasses.asdict(removal)}
-    if not removal.examples:  # tasks that run the frozen code of an earlier release reject this key
+    if not removal.examples:  # the key is optional
         del record["examples"]
     if not removal.doubtful_ids:  # only an inherited record needs their file
         del record["doubtful_ids"]

@@ -168,7 +168,7 @@ def digest_document(document: Document) -> str:
 def find_url(document: Document) -> str:
     """Return a document's URL, or "" if it has none.
 
-    The metadata is checked too, because earlier releases left the URLs of datatrove documents there.
+    The metadata is checked too, because stored datatrove documents may have their URLs only there.
     """
     url = document.url or document.metadata.get("url")
     return url if isinstance(url, str) else ""

@@ -102,7 +102,7 @@ def _is_mismatch(problem: Problem, response: ModelResponse, text: str) -> bool:
 def diagnose(records: Sequence[Record], entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return the counts and warnings to add to a task's ``entry`` in the results.
 
-    Records from earlier releases lack the needed fields, and give no counts.
+    Records that lack the needed fields give no counts.
 
     A chat model does not copy the ``#### 72`` format of few-shot examples. If the primary metric needs that
     format, it is replaced with ``pass_at_1``, which compares values.

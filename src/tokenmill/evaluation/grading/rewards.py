@@ -23,7 +23,7 @@ from tokenmill.errors import ConfigError, InputError, TokenmillError
 _ALWAYS_GIVEN = ("prompts", "completions", "completion_ids")
 _LOOP_LOCK = threading.Lock()
 _CONTEXT = ("trainer_state", "log_metric", "log_extra")
-"""Arguments that are passed only to a function that accepts them, since earlier releases passed none."""
+"""Arguments that are passed only to a function that accepts them."""
 
 
 @dataclass(frozen=True, kw_only=True)

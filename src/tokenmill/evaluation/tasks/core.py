@@ -37,7 +37,7 @@ CORE_PROMPTS = "nanochat-1"
 _URL = "https://raw.githubusercontent.com/mosaicml/llm-foundry/{commit}/scripts/eval/local_data/{path}.jsonl"
 _COMMIT = "8c8dd48f72168c5d51e2f7b151595892a8fba43d"
 _SHORT_COMMIT = "8c8dd48f7"
-"""The short commit in the cache key. Earlier releases used it, and their runs refer to those copies."""
+"""The short commit in the cache key. Stored runs refer to the copies under that key."""
 _SHA256: Mapping[str, str] = json.loads(Path(__file__).with_name("core_sha256.json").read_bytes())
 """The checksum of each file by ``CoreTask.path``. HellaSwag, SQuAD and CoQA are pinned only by the commit."""
 

@@ -133,7 +133,7 @@ def _digest(value: Item | Problem) -> str:
     del fields["prompt_version"]  # the prompt itself is hashed
     if fields.get("row"):  # a table may hold dates and bytes
         fields["row"] = json.dumps(fields["row"], default=str)
-    # Leave out newer fields when they are empty, so that items keep the digests of earlier releases.
+    # Leave out optional fields when they are empty, so that items keep their stored digests.
     for key in ("common_end", "span", "chat", "row"):
         if not fields.get(key):
             fields.pop(key, None)

@@ -72,7 +72,7 @@ def load_mtp_draft(url: str, engine: EngineLike, num_tokens: int) -> "MtpDraft":
             expected="a checkpoint or a Hugging Face folder with MTP layers",
             got=url or "a model that was not loaded from files",
             fix="train the model with --mtp-depth 1, or use --draft ngram; "
-            "if an earlier release imported a model with MTP layers, import it again",
+            "if the model was imported without its MTP layers, import it again",
         )
     layers = load_mtp_layers(engine.model, min(num_layers, num_tokens), tensors, engine.config.weights)
     return MtpDraft(engine, layers, num_tokens)

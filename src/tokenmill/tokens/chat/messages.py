@@ -30,7 +30,7 @@ class ChatError(InputError, ConfigError):
     """A conversation is malformed, or the chat template cannot express it.
 
     ``reason`` is a short label under which such errors are counted. The class is also a ``ConfigError``,
-    because programs written for earlier releases catch that.
+    since the fix may be another template.
     """
 
     def __init__(self, what: str, *, reason: str = "wrong_type", **parts: Any) -> None:

@@ -89,7 +89,7 @@ class RunIdentity:
     tuning: Mapping[str, Any] | None = None
     """Facts about a fine-tuning run that are known at its start. They are recorded, but need not match."""
     ignored: tuple[str, ...] = ()
-    """Keys that earlier releases have recorded in ``config``, and that need not match."""
+    """Keys that a stored checkpoint may have in ``config``, and that need not match."""
     tokenizer_files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     """Contents of the tokenizer files that each checkpoint includes, by name. Only rank 0 needs them."""
 
@@ -113,7 +113,7 @@ class RunIdentity:
 
         Returns the pair (this run's value, the checkpoint's value) for each dotted key that differs.
         """
-        # The checkpoint lacks the model options that later releases added. Assume their defaults.
+        # The checkpoint may lack some of the model's options. Assume their defaults.
         defaults = {
             option.name: option.default
             for option in fields(TransformerConfig)

@@ -393,7 +393,7 @@ def _choose_packing(dtype: str, opened: Checkpoint, sizes: TransformerConfig) ->
 def _is_tuned(opened: Checkpoint) -> bool:
     """Return whether a fine-tuning job wrote a checkpoint.
 
-    Checkpoints of earlier releases have no tuning record, and are recognised by the recorded weight change or
+    Checkpoints without a tuning record are recognised by the recorded weight change or
     by their counters.
     """
     extra = opened.state.extra

@@ -247,7 +247,7 @@ def _describe_result(stage: TuningStage) -> str:
         interval = heldout.get("interval")
         if interval and None not in interval:
             text += f"; interval of the change: {interval[0]:+.3g} to {interval[1]:+.3g}"
-        # Records of earlier releases have no ``outcome``. Their cards must stay the same, so they always
+        # Some stored records have no ``outcome``. Their cards must stay the same, so they always
         # include the figures.
         figures = "" if stage.outcome and _repeats_verdict(stage) else f"{text}. "
         paragraphs.append(f"{figures}This was measured before the export, and so before any rounding.")

@@ -47,8 +47,8 @@ class StartModel:
 def find_start_model(config: TrainerConfig, task: Task) -> StartModel | None:
     """Return the model of a job with an input ``checkpoint``, or None if it has no such input.
 
-    A job that has already saved a checkpoint keeps the model of that checkpoint. It may have been started by
-    an earlier release, which took the model from the config alone.
+    A job that has already saved a checkpoint keeps the model of that checkpoint. That model may come from
+    the config alone.
 
     Raises:
         ConfigError: the config does not fit the checkpoint, or the checkpoint has no state to continue.

@@ -47,7 +47,7 @@ class PlacedState(NamedTuple):
     placement: Placement
     replicas: Group
     is_optional: bool = False
-    """Whether a checkpoint may lack the tensor, as those of earlier releases do. It is then zero."""
+    """Whether a checkpoint may lack the tensor. It is then zero."""
 
 
 class AdamW:
@@ -69,7 +69,7 @@ class AdamW:
         num_updates: number of updates so far.
         peak_learning_rate: the schedule's peak, for the constructor of a ``torch.optim`` class.
         has_modes: whether ``eval`` changes the weights, as it does for a schedule-free optimizer.
-        has_current_defaults: false for a run that an earlier release began; see ``DEFAULTS_KEY``.
+        has_current_defaults: false for a run whose checkpoint lacks ``DEFAULTS_KEY``.
     """
 
     def __init__(

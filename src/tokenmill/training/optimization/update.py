@@ -35,8 +35,7 @@ CURRENT_RULES = {_RULES_KEY: True}
 """Entry in a checkpoint's counters which says that optimizer rules have their current meaning.
 
 That is, rules also match Hugging Face names, their factors multiply muP's, and a rule that applies to no
-parameter is an error. A checkpoint without the entry is from an earlier release, and its run keeps the
-factors with which it started.
+parameter is an error. A run whose checkpoint lacks the entry keeps the factors with which it started.
 """
 
 

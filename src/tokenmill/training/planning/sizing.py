@@ -128,7 +128,7 @@ def _read_resumed_state(task: Task) -> State | None:
 def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:
     """Fill the trainer options that the user has not set from the job's input ``size``.
 
-    The exception is a job that an earlier release started, which ignored that input. Such a job must finish
+    The exception is a job whose checkpoint was trained without that input. Such a job must finish
     with the options that it started with, or its checkpoints would not fit.
     """
     sized_config = sized(config, task)
@@ -147,9 +147,7 @@ def sized_unless_begun(config: TrainerConfig, task: Task) -> TrainerConfig:
     unsized_options = config.learned()
     if any(checkpoint_options.get(key) != unsized_options[key] for key in ("model", "num_steps", "schedule")):
         return sized_config
-    task.log.warning(
-        "an earlier release started this training job without its input `size`, so that input stays ignored"
-    )
+    task.log.warning("this training job was started without its input `size`, so that input stays ignored")
     return config
 
 
@@ -228,12 +226,12 @@ def _with_size(
     """Fill the trainer options that the user has not set from ``stored``, the content of a ``size.json``."""
     user_values = plain(config)
     chosen = _drop_unsuited(stored["config"], config)
-    # The first releases wrote no key "rules", and their files keep their meaning.
+    # Files without the key "rules" keep their meaning.
     is_current_format = "rules" in stored
 
     overrides = {key: value for key, value in chosen.items() if is_open(config, key)}
     if "dtype" in chosen and config.dtype == "float32" and not is_current_format:
-        overrides["dtype"] = chosen["dtype"]  # config and file are from a release with float32 as the default
+        overrides["dtype"] = chosen["dtype"]  # beside such a file, float32 is only the default
     # Within a section such as the schedule, each option is filled separately.
     sections = chosen.keys() & set(SIZED_SECTIONS) if is_current_format else set()
     for section in sections:

@@ -68,7 +68,7 @@ def list_data_times(folder: JobFolder, start: TrainingStart) -> list[tuple[int, 
 
     The result has (step, time) pairs in order: the steps after ``step`` read the shards as of ``time``.
     """
-    # Without recorded starts, the job comes from a release that had no removals.
+    # A job folder without recorded starts is older than any removal.
     start_time = start.time if read_starts(folder.url) else 0.0
     consents = [
         (int(entry["step"]), entry["time"]) for entry in _read_accepted(folder) if entry["time"] > start_time

@@ -3,7 +3,7 @@
     steps 1-40, in another job folder or run  ◄── starts.json ──  steps 41-, in this job's folder
 
 The steps that were made in one job folder are a ``Stretch``. The metric curves record the first sample of
-each step. For a step without that record, such as one that failed or one from an earlier release, the first
+each step. For a step without that record, such as one that failed, the first
 sample follows from the batch schedule and the rollbacks before it. After a loss spike, a *rollback* returns
 to a checkpoint and *passes over* the samples that were read since.
 """
@@ -80,7 +80,7 @@ class Stretch:
     def rollbacks(self) -> list[Rollback]:
         """The rollbacks in this job folder since the start.
 
-        They are read from the run's alerts, which earlier releases recorded too.
+        They are read from the run's alerts, which every stored run has.
         """
         folder_names = {self.folder.url.rpartition("/")[2], *self.start.counters.get(ANCESTORS, ())}
         rollbacks = []

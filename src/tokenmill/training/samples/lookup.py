@@ -286,7 +286,7 @@ def _find_training(run_url: str, job: str) -> tuple[str, list[Stretch]]:
     raise InputError(
         "no pretraining job has started",
         where=run_url,
-        expected="a job that has reached its first step (a job of an earlier release needs a checkpoint)",
+        expected="a job that has reached its first step (a job without starts.json needs a checkpoint)",
         got=f"none among the jobs {', '.join(folders)}",
         fix=f"tokenmill status {shlex.quote(run_url)}",
     )

@@ -7,7 +7,7 @@ the same text again, its position in each source is:
 
 A stage computes its offsets once, from the parent's checkpoint, and stores them in ``starts.json`` and in its
 own checkpoints. If a stage leaves a source out, the source's whole position becomes its offset, so a later
-stage can continue it. Runs from scratch and runs of earlier releases have no offsets.
+stage can continue it. Runs from scratch have no offsets, and a checkpoint may lack them.
 
 With ``shuffle_len``, the order of the text does not depend on ``seq_len``, so the positions also carry over
 to a context extension.

@@ -62,7 +62,7 @@ class Episode:
     @property
     def has_failed(self) -> bool:
         """True if custom code raised or hung, so that no reward applies."""
-        # Earlier releases recorded a tool timeout only in ``problems``.
+        # A stored trajectory may record a tool timeout only in ``problems``.
         return bool(self.failure) or TOOL_TIMEOUT in self.problems
 
     @property

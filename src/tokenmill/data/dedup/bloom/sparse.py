@@ -39,7 +39,7 @@ SUFFIX = ".sparse"
 NUM_CELLS = 2048
 SETTINGS_FIX = (
     "give all jobs the same bloom settings; with earlier filters, also use their expected_items "
-    "(counter bloom/expected_items_max); a filter from tokenmill's first release needs numbers_alike: true"
+    "(counter bloom/expected_items_max); a filter that treats all numbers as equal needs numbers_alike: true"
 )
 _BATCH_POSITIONS = 1 << 24
 """Bit positions per batch, which bounds the memory of both passes. Smaller batches have larger gaps."""

@@ -57,7 +57,7 @@ class BloomConfig:
     false_positive_rate: float = 0.01
     """False positive rate once the expected items have been added."""
     numbers_alike: bool = values.added(False)
-    """Treat all numbers as equal in n-grams and documents, as the first release does."""
+    """Treat all numbers as equal in n-grams and documents."""
 
     def __post_init__(self) -> None:
         check_range(self, "false_positive_rate", above=0, below=1)
