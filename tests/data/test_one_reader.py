@@ -15,7 +15,8 @@ import tokenmill
 from tokenmill.cli.generate import GenerateOptions, _read_rows, _take_prompts
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.decontaminate_jobs import TaskConfig, _items_of
-from tokenmill.data.readers import Account, ReaderConfig
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.removal.request import Request
 from tokenmill.data.rows import find_whole_piece, read_row_batches, read_rows
 from tokenmill.errors import ConfigError, InputError, TokenmillError

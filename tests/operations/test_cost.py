@@ -43,7 +43,11 @@ def test_task_usage_includes_idle_time_reported_by_heartbeats(folder):
     beat = {"task": 0, "state": "ended", "uptime_seconds": 55.0, "rss_bytes": 9_000, "number": 3}
     storage.write_atomic(folder.at("heartbeats", "aaaaaaaa", "0.json"), storage.dump_json(beat))
     account = UsageTracker(folder)
-    for usage in (account.poll(), account.poll(), UsageTracker(folder, Prices()).update(folder.attempts())):
+    for usage in (
+        account.poll(),
+        account.poll(),
+        UsageTracker(folder, Prices()).update(folder.attempts(), alive=True),
+    ):
         assert (usage.task_seconds, usage.max_rss_bytes, usage.tasks) == (55.0, 9_000, 1)
 
 
@@ -140,6 +144,6 @@ def test_cost_includes_both_core_hours_and_gpu_hours(tmp_path, monkeypatch):
     tried(folder, 0, "done", seconds=3600.0)
     record = folder.record
     record["job"]["resources"] |= {"gpus": 4, "cpus": 8}
-    usage = UsageTracker(folder, Prices(core_hour=0.1, gpu_hour=2.0)).update(folder.attempts())
+    usage = UsageTracker(folder, Prices(core_hour=0.1, gpu_hour=2.0)).update(folder.attempts(), alive=True)
     assert (usage.core_hours, usage.gpu_hours) == (8.0, 4.0)
     assert usage.cost == pytest.approx(8.8)

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from tokenmill.api.arguments import PathLike, path_text
-from tokenmill.config import yaml_values
+from tokenmill.config.values import Place, build
 from tokenmill.data import readers
 from tokenmill.data.document import Document
-from tokenmill.data.formats.account import WholeInput
+from tokenmill.data.formats.account import Account, WholeInput
 from tokenmill.errors import FixScope, FormatError, InputError
 from tokenmill.executors.references.finder import InputFinder
 from tokenmill.recipes.run_documents import resolve_run_folder
@@ -43,7 +43,7 @@ def read_documents(paths: PathLike | Sequence[PathLike], **reader: Any) -> Itera
         FormatError: during iteration, more records are broken than the options allow, or an encoding is
             unknown.
     """
-    options = yaml_values.build(readers.ReaderConfig, reader, _WHERE)
+    options = build(readers.ReaderConfig, reader, _WHERE)
     path_list = paths if isinstance(paths, list | tuple) else [paths]
     path_texts = [path_text(path, _WHERE) for path in path_list]
     accepts_loss = "max_broken_share" in reader or reader.get("on_broken") == "count"
@@ -55,7 +55,7 @@ def find_pieces(texts: Sequence[str]) -> list[Piece]:
 
     Raises InputError if nothing is found.
     """
-    finder = InputFinder(is_needed=True, place=yaml_values.Place(_WHERE))
+    finder = InputFinder(is_needed=True, place=Place(_WHERE))
     urls = finder.urls(_INPUT, [resolve_run_folder(text, _WHERE) for text in texts])
     source = source_of(Recipe(name="read", inputs={_INPUT: urls}, jobs=(), results=finder.results), _INPUT)
     assert source is not None, "the finder refuses an empty list"
@@ -81,9 +81,7 @@ def read_pieces(
             problems.append(f"{where}: {what}")
 
     whole_input = WholeInput(pieces=pieces)
-    account = readers.Account(
-        on_broken=count_problem, on_passed_over=count_problem, find_input=lambda _: whole_input
-    )
+    account = Account(on_broken=count_problem, on_passed_over=count_problem, find_input=lambda _: whole_input)
     try:
         yield from readers.read_documents(pieces, options, account)
         account.check_encodings()
@@ -104,7 +102,7 @@ def read_pieces(
         )
 
 
-def _check_loss(account: readers.Account, problems: Sequence[str]) -> None:
+def _check_loss(account: Account, problems: Sequence[str]) -> None:
     """Raise FormatError if a file is truncated, or if more is broken than a job tolerates by default."""
     share = Tolerance().broken_share
     if "cut_off" in account.broken or account.exceeds(share):

@@ -18,7 +18,8 @@ import typer
 
 from tokenmill import storage
 from tokenmill.api.model_options import ModelLoadOptions, TextOptions, print_activity
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 from tokenmill.cli.conversation.screen import print_note
 from tokenmill.errors import InputError
 from tokenmill.inference.trained_prompt import PromptChoice

@@ -29,6 +29,7 @@ from tokenmill.api.options import (
     ControllerOption,
     DetachOption,
     DetailsOption,
+    Output,
     SetOption,
     SmokeTestOption,
     print_warning,
@@ -37,7 +38,7 @@ from tokenmill.api.placement import PlacementOptions, load_placement, use_frozen
 from tokenmill.api.resuming.request import Resumption
 from tokenmill.api.saved_command import load_changed, read_command, read_recipe_values
 from tokenmill.api.script_variables import check_resumed_variables
-from tokenmill.cli.command import Output, RunArgument
+from tokenmill.cli.command import RunArgument
 from tokenmill.cli.recipe_flags import current_line, recipe_command
 from tokenmill.cli.run import serve_torchrun_rank, write_documents
 from tokenmill.config.yaml_values import Override, parse_overrides

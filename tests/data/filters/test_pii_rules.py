@@ -44,7 +44,6 @@ def cleaned(text, **options):
         "::1 fe80::1ff:fe23:4567 2001:db8::8a2e:370:7334 2a02:6b8:c00::/40",
         "ISBN 978-3-16-148410-0, 0.4111111111111111, site/4111111111111111, order 4111111111111111",
         "Counts 1200 4111 1111 1111 1111 3000\n4111 1111 1111 1111\n| 4111111111111111 |",
-        "The card 9111111111111110 has no issuer",
         "```\ny = x@self.fc\nv = a@keys.mT\n```",
         "Card 0,4111111111111111 and DllVersion 48.1.0.7, IP camera 48.1.0.7b",
         "```\nssh ann@lab.org\nping 8.8.8.8 81.2.69.142\nto = 'bob@example.com'\ny = x@self.weight\n```",

@@ -30,7 +30,7 @@ def test_each_kind_of_secret_is_detected_and_can_be_replaced(kind: str, secret: 
     assert document.text == text
     block = Secrets(SecretsConfig(action="replace"))
     assert block.judge(document) is None
-    redacted = KEY.replace(LETTERS, "<SECRET>") if kind == "private_key" else "<SECRET>"
+    redacted = KEY.replace(f"{LETTERS}\n{LETTERS}", "<SECRET>") if kind == "private_key" else "<SECRET>"
     assert document.text == f"first line\nvalue = {redacted}\nlast line"
     assert block.tally.events == {f"found/{kind}": 1}
 
@@ -41,8 +41,8 @@ def test_each_kind_of_secret_is_detected_and_can_be_replaced(kind: str, secret: 
         (f'password = "{LETTERS[:20]}"', True),
         (f"'api_key': '{LETTERS[:20]}'", True),
         (f'CLIENT_SECRET_KEY="{LETTERS[:24]}"', True),
-        (f"token = {LETTERS[:20]}", False),  # a name, not a text
-        ('password = "aaaaaaaaaaaaaaaaaaaa"', False),
+        (f"token = {LETTERS[:20]}", True),  # as in a file of settings
+        ('password = "aaaaaaaaaaaaaaaaaaaa"', True),
         (f'password = "your-{LETTERS[:20]}"', False),
         (f'title = "{LETTERS[:20]}"', False),
         ('secret = "short"', False),
@@ -50,7 +50,7 @@ def test_each_kind_of_secret_is_detected_and_can_be_replaced(kind: str, secret: 
         ("", False),
     ],
 )
-def test_high_entropy_value_assigned_to_a_secret_like_name_is_detected(text: str, is_secret: bool) -> None:
+def test_value_assigned_to_a_secret_like_name_is_detected(text: str, is_secret: bool) -> None:
     assert Secrets(SecretsConfig()).judge(Document(id="a", text=text)) == (
         "assigned_secret" if is_secret else None
     )
@@ -64,6 +64,6 @@ def test_overlapping_secret_matches_are_replaced_once() -> None:
 
 
 def test_truncated_private_key_is_replaced_up_to_the_end_of_the_text() -> None:
-    document = Document(id="a", text=f"a\n{KEY[:90]}")
+    document = Document(id="a", text=f"a\n{KEY[:115]}")
     Secrets(SecretsConfig(action="replace")).judge(document)
-    assert document.text == "a\n<SECRET>"
+    assert document.text == "a\n-----BEGIN RSA PRIVATE KEY-----\n<SECRET>"

@@ -9,7 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from tokenmill.data.document import to_line
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece
 

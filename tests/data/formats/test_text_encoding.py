@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
 

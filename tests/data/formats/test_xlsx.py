@@ -5,7 +5,8 @@ import datetime
 import openpyxl
 import pytest
 
-from tokenmill.data.readers import Account, ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account
+from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.errors import InputError
 from tokenmill.run_folder.jobs.job import Piece
 
