@@ -144,7 +144,8 @@ def ascii_only(request) -> dict[str, str]:
 ECHO = """
 import subprocess, sys
 from tokenmill.cli import main
-from tokenmill.cli.command import Output, command
+from tokenmill.api.options import Output
+from tokenmill.cli.command import command
 
 @command
 def status(text: str, *, output: Output):

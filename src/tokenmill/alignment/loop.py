@@ -54,8 +54,6 @@ from tokenmill.training.checkpointing.pretrained_config import CHANGE_KEY
 from tokenmill.training.checkpointing.saving import adopt_checkpoint, adopt_kept
 from tokenmill.training.compute_settings import collecting_together
 
-__all__ = ["Method"]
-
 
 def train(config: TuningConfig, session: Session, method: Method) -> None:
     """Train up to the last step, and write the job's outputs.

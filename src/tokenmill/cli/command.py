@@ -38,8 +38,6 @@ from tokenmill.run_folder.secrets import Redactor, secret_values
 from tokenmill.run_folder.secrets.declared import build_redactor, run_redactor
 from tokenmill.run_folder.secrets.streams import clean_text, filtered_streams, hide_in_streams
 
-__all__ = ["Output"]
-
 _MORE_COMMANDS_WITH_TRUST = ("alerts", "attach", "doctor", "logs", "serve", "status", "sync")
 """Commands that get ``--trust-run`` although they have no executor options.
 

@@ -43,8 +43,8 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
 
-# Some of these names are imported only because users import them from here.
-__all__ = ["BLOCKS", "account_of", "run_blocks"]
+# The manual shows this name in this module.
+__all__ = ["account_of"]
 
 
 @dataclass(frozen=True, kw_only=True)

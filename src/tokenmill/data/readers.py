@@ -51,7 +51,7 @@ from tokenmill.run_folder.listing.file_types import (
 )
 from tokenmill.storage.paths import is_wiki_dump
 
-__all__ = ["Account", "ReaderConfig"]
+__all__ = ["ReaderConfig"]
 
 Read = Callable[[BinaryIO, ReadContext], Iterator[ReadItem]]
 _READERS: Mapping[Format, Read] = {

@@ -58,8 +58,6 @@ from tokenmill.tokens.shards import ShardOutput
 from tokenmill.tokens.special import END_TOKEN, END_TOKENS, TOKENIZER_NAME
 from tokenmill.tokens.tokenizer import Tokenizer
 
-__all__ = ["TrainTokenizerConfig"]
-
 FILE_NAME = TOKENIZER_NAME
 _MIN_KERNEL_BYTES = 100_000_000
 """A job with less input would lose more time by importing Numba than the kernels save."""

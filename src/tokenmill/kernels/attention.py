@@ -38,7 +38,6 @@ from tokenmill.kernels.attention_masks import (
     Spans,
     as_spans,
     causal_mask,
-    document_spans,
 )
 from tokenmill.kernels.attention_tiled import Triple, repeat_heads, soft_capped, tiled_backward, tiled_forward
 from tokenmill.kernels.checking.fast_paths import is_on
@@ -50,8 +49,6 @@ from tokenmill.kernels.libraries.attention_operators import (
     torch_flash_backward,
     torch_flash_forward,
 )
-
-__all__ = ["document_spans"]
 
 _MAX_KEYS = 1024  # longest sequence for attention_by_hand, which keeps all attention weights
 

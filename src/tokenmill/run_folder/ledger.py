@@ -74,8 +74,6 @@ from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
 from tokenmill.storage.names import MANIFEST_JSON
 
-__all__ = ["FORMAT"]
-
 
 class JobFolder(JobRecords):
     """The folder of one job, with its plan, leases, commit records and manifest.

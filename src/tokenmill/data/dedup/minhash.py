@@ -31,12 +31,12 @@ from tokenmill.base.extras import optional
 from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
-from tokenmill.data.dedup.buckets import BucketsConfig, run_buckets, settings_of
-from tokenmill.data.dedup.clusters import ClustersConfig, run_clusters
+from tokenmill.data.dedup.buckets import run_buckets, settings_of
+from tokenmill.data.dedup.clusters import run_clusters
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.dedup.drop import run_filter
 from tokenmill.data.dedup.gang import INDEX, cluster_in_gang
-from tokenmill.data.dedup.index import DedupIndexConfig, run_index
+from tokenmill.data.dedup.index import run_index
 from tokenmill.data.dedup.minhash_kernels import Hashes32, hash_bands, hash_prose, is_prose
 from tokenmill.data.dedup.order import PriorityConfig, settings_digest
 from tokenmill.data.dedup.signatures import Rows, write_signatures
@@ -54,15 +54,7 @@ from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import workload
 
-__all__ = [
-    "BucketsConfig",
-    "ClustersConfig",
-    "DedupIndexConfig",
-    "run_buckets",
-    "run_clusters",
-    "run_filter",
-    "run_index",
-]
+__all__ = ["run_buckets", "run_clusters", "run_filter", "run_index"]
 _UINT64_MASK = (1 << 64) - 1
 _MIN_ROWS_FOR_32_BITS = 4
 """Bands of fewer rows use 64-bit functions, since long texts can agree in a few 32-bit minima by chance."""

@@ -24,10 +24,8 @@ from tokenmill.run_folder.files.paths import parse_job_path, split_job_url
 from tokenmill.run_folder.files.places import Relocator
 from tokenmill.run_folder.jobs.job import Job, Piece, Shard
 from tokenmill.run_folder.jobs.sizes import expected_shards, measured_input, target_bytes, with_other_inputs
-from tokenmill.run_folder.listing.file_formats import SPLITTABLE, is_splittable
+from tokenmill.run_folder.listing.file_formats import is_splittable
 from tokenmill.run_folder.listing.input_files import InputFile
-
-__all__ = ["SPLITTABLE"]
 
 _SNAP_SHARE = 0.1
 """A cut within this share of a shard's size from a file boundary is moved onto the boundary."""
