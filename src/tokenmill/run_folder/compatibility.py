@@ -8,8 +8,8 @@ repetition of the job therefore write the same bytes again.
 
 A *repetition* is a run made by ``tokenmill repeat``, and its *original* is the run that it repeats.
 
-The revision does not cover the layout of a job folder. That is versioned by ``job_records.FORMAT``, and a repetition
-gets the current layout.
+The revision does not cover the layout of a job folder. That is versioned by ``job_records.FORMAT``, and a
+repetition gets the current layout.
 """
 
 import enum
