@@ -25,6 +25,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from tokenmill.backends.pool.one_task import show_one_task
 from tokenmill.base import system
+from tokenmill.base.child_process import Parent
 from tokenmill.base.environment import set_variables, variables
 from tokenmill.errors import ItemError
 from tokenmill.mapping.item_files import (
@@ -76,17 +77,15 @@ def list_stop_signals() -> set[int]:
     return {signal.SIGINT, signal.SIGTERM, *(setup.notice for setup in _setups if setup.notice)}
 
 
-def serve(
-    parent: int, requests_descriptor: int, answers_descriptor: int, stop_descriptor: int, notice: int
-) -> None:
+def serve(parent_pid: int, stop_descriptor: int, notice: int) -> None:
     """Run the batches that the worker sends, until the worker closes the request pipe."""
-    system.end_with_parent(parent)
+    system.end_with_parent(parent_pid)
     faulthandler.enable()
     gc.freeze()  # so that the garbage collections at exit visit only the function's own objects
     watch = SignalWatch(stop_descriptor, notice)
-    for descriptor in (requests_descriptor, answers_descriptor, stop_descriptor):
-        os.set_inheritable(descriptor, False)
-    with open(requests_descriptor, "rb") as requests, open(answers_descriptor, "wb") as answers:
+    os.set_inheritable(stop_descriptor, False)
+    parent = Parent()
+    with parent.requests as requests, parent.answers as answers:
         try:
             _answer(requests, answers, watch)
         except Exception as error:

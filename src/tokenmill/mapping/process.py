@@ -5,18 +5,19 @@ no other result. One child serves all shards of its worker, so a model that the 
 once. The child is a new interpreter and not a fork, because the worker may be a notebook's kernel, with
 threads and outdated modules.
 
-There are four pipes: requests to the child, its answers, its printed output, and a request to stop.
+There are four pipes: requests to the child, its answers, its printed output, and a request to stop. One
+request has many answers, so this module polls the pipes instead of calling ``ChildProcess.ask``.
 """
 
 import contextlib
 import os
 import pickle
 import selectors
-import subprocess
 import sys
 import time
 from pathlib import Path
 
+from tokenmill.base.child_process import ChildProcess
 from tokenmill.base.child_python import python_command
 from tokenmill.executors.frozen.loader import PACKAGE_OPTION
 from tokenmill.mapping.calls import ChildSetup
@@ -34,27 +35,28 @@ class FunctionProcess:
     """A child process that loads one function, and calls it for the batches that it is sent."""
 
     def __init__(self, setup: ChildSetup) -> None:
-        child_requests, self._requests = os.pipe()
-        self._answers, child_answers = os.pipe()
         self._output, child_output = os.pipe()
         child_stop, self._stop = os.pipe()
         program = (
             f"import sys; sys.path[:] = {[os.path.abspath(entry) for entry in sys.path]!a}; "
             f"from {ChildSetup.__module__} import serve; "
-            f"serve({os.getpid()}, {child_requests}, {child_answers}, {child_stop}, {setup.notice})"
+            f"serve({os.getpid()}, {child_stop}, {setup.notice})"
         )
         # Pass the -X options on. One of them tells frozen code that tokenmill comes from a container image.
         flags = [f"-X{key}" if value is True else f"-X{key}={value}" for key, value in sys._xoptions.items()]
         flags.append(f"-X{PACKAGE_OPTION}={Path(__file__).parents[2]}")
-        self._process = subprocess.Popen(
+        self._child = ChildProcess(
             python_command(*flags, "-u", "-c", program),
-            stdin=subprocess.DEVNULL,
-            stdout=child_output,
-            stderr=child_output,
-            pass_fds=(child_requests, child_answers, child_stop),
+            exit_seconds=_EXIT_SECONDS,
+            output=child_output,
+            pass_fds=[child_stop],
         )
-        for descriptor in (child_requests, child_answers, child_output, child_stop):
-            os.close(descriptor)
+        running = self._child.start()
+        os.close(child_output)
+        os.close(child_stop)
+        self._process = running.process
+        self._requests = running.requests.fileno()
+        self._answers = running.answers.fileno()
         os.set_blocking(self._requests, False)  # avoids a deadlock if the child prints instead of reading
         self._unsent = bytearray(pickle.dumps(setup))
         self._received = {self._answers: bytearray(), self._output: bytearray()}
@@ -144,14 +146,12 @@ class FunctionProcess:
 
     def close(self, task: Task | None, *, is_idle: bool) -> None:
         """End the child process. An idle child first gets time to exit by itself and close its files."""
-        os.close(self._requests)
         if is_idle:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(_EXIT_SECONDS)
+            self._child.close()
+        else:
+            self._child.kill()
         if task is not None:
             # The system will now report all of the ended child's CPU time, so avoid counting it twice.
             task.helper_cpu_seconds -= self._counted_seconds
-        self._process.kill()
-        self._process.wait()
-        for descriptor in (self._answers, self._output, self._stop):
-            os.close(descriptor)
+        os.close(self._output)
+        os.close(self._stop)

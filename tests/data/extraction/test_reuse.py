@@ -31,7 +31,7 @@ def test_shards_share_one_process_that_ends_with_the_last_shard():
     assert [result.text for result in results] == [TEXT] * 3
     assert workers[0] is workers[2]
     assert workers[0].num_starts == 1
-    assert workers[0]._process is None
+    assert workers[0]._child.running is None
     # The system charges the last shard for the whole process, so that shard gives back the others' time.
     first, second = (result.cpu_seconds for result in results[:2])
     assert charges == pytest.approx((first, second, -first - second))
@@ -41,7 +41,7 @@ def test_process_is_not_shared_with_other_settings_or_after_an_error():
     first, _, _ = run_shard(0)
     _, result, _ = run_shard(1, Budget(max_tags=2))
     assert result.reason == "too_many_tags"
-    assert first._process is None
+    assert first._child.running is None
     with pytest.raises(ZeroDivisionError), reuse.reusing(first, SimpleNamespace(helper_cpu_seconds=0.0)):
         raise ZeroDivisionError
     assert not reuse._idle
@@ -50,6 +50,6 @@ def test_process_is_not_shared_with_other_settings_or_after_an_error():
 @pytest.mark.slow
 def test_kept_process_that_was_killed_is_replaced():
     worker, _, _ = run_shard(0)
-    worker._process.kill()
+    worker._child.running.process.kill()
     assert run_shard(1)[1].text == TEXT
     assert worker.num_starts == 2

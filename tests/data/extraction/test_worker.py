@@ -152,8 +152,7 @@ def test_page_beyond_the_extraction_budget_starts_no_worker_process(fake: str) -
 
 def test_extraction_time_limit_counts_cpu_time_and_not_wall_time(worker: Worker) -> None:
     assert sound(worker)
-    process = worker._process
-    assert process is not None
+    process = worker._child.running.process
     process.send_signal(signal.SIGSTOP)  # as if the machine were so busy that it gets no turn
     timer = threading.Timer(3 * LIMITS.max_cpu_seconds, process.send_signal, [signal.SIGCONT])
     timer.start()
@@ -195,8 +194,7 @@ def test_extraction_process_that_fails_to_start_raises_with_its_exit_code(fake: 
 def test_garbage_collected_extraction_worker_stops_its_process(fake: str) -> None:
     worker = Worker(f"{fake}.make")
     worker.extract("page")
-    process = worker._process
-    assert process is not None
+    process = worker._child.running.process
     del worker
     assert process.returncode == 0
 

@@ -8,15 +8,12 @@ machine's load: oversized pages are refused by counting (``budget``), the only t
 and a page is retried if the process is killed from outside.
 """
 
-import contextlib
 import os
 import signal
-import subprocess
 import sys
-import weakref
 from dataclasses import dataclass
-from typing import IO
 
+from tokenmill.base.child_process import ChildEndedError, ChildProcess
 from tokenmill.base.child_python import python_command
 from tokenmill.data.extraction import child
 from tokenmill.data.extraction.budget import Budget
@@ -40,14 +37,6 @@ class Extraction:
     """CPU time in the extraction process."""
 
 
-class _ChildExitError(Exception):
-    """The process ended instead of answering."""
-
-    def __init__(self, code: int) -> None:
-        super().__init__(code)
-        self.code = code
-
-
 class Worker:
     """Extracts pages in a child process, with an extractor that ``extractor_of`` knows by name.
 
@@ -58,17 +47,16 @@ class Worker:
         self, extractor: str, options: frozenset[str] = frozenset(), budget: Budget | None = None
     ) -> None:
         self._budget = budget or Budget()
-        self._command = [
+        command = [
             *python_command("-c", _START.format(path=sys.path, module=child.__name__)),
             extractor,
             ",".join(sorted(options)),
             str(self._budget.max_cpu_seconds),
             str(self._budget.max_memory_bytes),
         ]
-        self.settings = (self._command, self._budget)
+        self.settings = (command, self._budget)
         """Workers with equal settings extract pages in the same way."""
-        self._process: subprocess.Popen[bytes] | None = None
-        self._end: weakref.finalize[..., Worker] | None = None
+        self._child = ChildProcess(command, exit_seconds=None)
         self.num_starts = 0
         """Processes started so far."""
         self.process_seconds = 0.0
@@ -82,10 +70,7 @@ class Worker:
 
     def close(self) -> None:
         """End the child process. The next page starts a new one."""
-        if self._end is not None:
-            self._end()
-        self._process = None
-        self._end = None
+        self._child.close()
         self.process_seconds = 0.0
 
     def extract(self, html: str) -> Extraction:
@@ -110,13 +95,13 @@ class Worker:
         With the option ``binary``, the extractor receives the bytes undecoded.
         """
         for _ in range(_ATTEMPTS):
-            is_fresh = self._process is None
+            is_fresh = self._child.running is None
             try:
                 result = self._exchange(page)
-            except _ChildExitError as error:
-                if error.code == -signal.SIGKILL:
+            except ChildEndedError as error:
+                if error.exit_code == -signal.SIGKILL:
                     continue  # killed by the kernel or a user, not because of the page
-                result = _exit_result(error.code)
+                result = _exit_result(error.exit_code)
             # A crash is attributed to the page only if no earlier page has run in the same process.
             if is_fresh or not result.reason.startswith(("crashed", "error_MemoryError")):
                 return result
@@ -128,17 +113,11 @@ class Worker:
 
     def _exchange(self, page: bytes) -> Extraction:
         """Send a page to the child process, starting the process if needed, and return its answer."""
-        process = self._process or self._start()
-        assert process.stdin is not None
-        assert process.stdout is not None
+        if self._child.running is None:
+            self._start()
         try:
-            process.stdin.write(child.REQUEST.pack(len(page)) + page)
-            process.stdin.flush()
-            status, seconds, text = _read_answer(process.stdout)
-        except (EOFError, BrokenPipeError):
-            raise _ChildExitError(self._reap(process)) from None
-        except BaseException:  # interrupted: a late answer must not be taken for the next page's
-            process.kill()
+            status, seconds, text = _parse_answer(self._child.ask(page))
+        except BaseException:  # the process has ended, and the system now reports its CPU time
             self.close()
             raise
         self.process_seconds += seconds
@@ -147,51 +126,27 @@ class Worker:
         error_type = text.split(":", 1)[0]
         return Extraction(reason=f"error_{error_type}", detail=text[:500], cpu_seconds=seconds)
 
-    def _start(self) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self._process = process
-        self._end = weakref.finalize(self, _end, process)
+    def _start(self) -> None:
         self.num_starts += 1
-        assert process.stdout is not None
         try:
-            status, _, text = _read_answer(process.stdout)
-        except EOFError:
-            code = self._reap(process)
-            if code == -signal.SIGKILL:
-                raise _ChildExitError(code) from None
+            status, _, text = _parse_answer(self._child.start_and_wait())
+        except ChildEndedError as error:
+            if error.exit_code == -signal.SIGKILL:
+                raise
             raise TokenmillError(
                 "the text extraction process failed to start",
-                got=_exit_result(code).detail,
+                got=_exit_result(error.exit_code).detail,
                 fix="see its output in the log of this attempt",
             ) from None
         if status == child.MISSING:
             self.close()
             raise MissingExtraError(text)
-        return process
-
-    def _reap(self, process: subprocess.Popen[bytes]) -> int:
-        code = process.wait()
-        self.close()
-        return code
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
-    for stream in (process.stdin, process.stdout):
-        if stream is not None:
-            with contextlib.suppress(BrokenPipeError):
-                stream.close()
-    process.wait()
-
-
-def _read_answer(stream: IO[bytes]) -> tuple[int, float, str]:
-    head = stream.read(child.ANSWER.size)
-    if len(head) < child.ANSWER.size:
-        raise EOFError
-    status, num_bytes, seconds = child.ANSWER.unpack(head)
-    data = stream.read(num_bytes)
-    if len(data) < num_bytes:
-        raise EOFError
-    return status, seconds, data.decode()
+def _parse_answer(answer: bytes) -> tuple[int, float, str]:
+    """Return the status, the CPU seconds and the text of an answer."""
+    status, seconds = child.ANSWER.unpack_from(answer)
+    return status, seconds, answer[child.ANSWER.size :].decode()
 
 
 def _exit_result(code: int) -> Extraction:

@@ -8,17 +8,15 @@ forever.
 ('1250.5', True)
 """
 
-import atexit
-import contextlib
 import importlib.util
 import json
 import re
-import subprocess
 import threading
 from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
 
+from tokenmill.base.child_process import ChildEndedError, ChildProcess
 from tokenmill.base.child_python import python_command
 from tokenmill.base.installer import install_hint
 from tokenmill.errors import MissingExtraError, TokenmillError
@@ -85,9 +83,9 @@ class _Worker:
     """The ``math_worker`` subprocess. It is started on first use, and restarted if it has ended."""
 
     def __init__(self) -> None:
-        self._process: subprocess.Popen[bytes] | None = None
+        self._command = python_command("-W", "ignore", str(Path(__file__).with_name("math_worker.py")))
+        self._child = ChildProcess(self._command, new_session=True)
         self._lock = threading.Lock()
-        atexit.register(self.close)
 
     def ask(
         self, answer: str, accepted: Sequence[str], *, is_prose: bool = False
@@ -96,47 +94,25 @@ class _Worker:
         request = {"answer": answer, "accepted": list(accepted), "cpu_seconds": MAX_CPU_SECONDS}
         request["is_prose"] = is_prose
         with self._lock:
-            if self._process is None or self._process.poll() is not None:
+            running = self._child.running
+            if running is None or running.process.poll() is not None:
                 self._start()
-            process = self._process
-            line = b""
-            assert process is not None
-            assert process.stdin is not None
-            assert process.stdout is not None
             try:
-                process.stdin.write(json.dumps(request).encode() + b"\n")
-                process.stdin.flush()
-                line = process.stdout.readline()
-            finally:
-                # No reply: the worker died, or we were interrupted and its late reply would be taken for the
-                # next one.
-                if not line:
-                    self.close()
-        reply = json.loads(line) if line else None
-        return reply and (reply["value"], reply["right"])
+                reply = json.loads(self._child.ask(json.dumps(request).encode()))
+            except ChildEndedError:
+                return None
+        return reply["value"], reply["right"]
 
     def _start(self) -> None:
-        self.close()
         check_installed()
-        command = python_command("-W", "ignore", str(Path(__file__).with_name("math_worker.py")))
-        # Start it in its own session, so that Ctrl-C reaches only this process.
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
-        )
-        if not (self._process.stdout and self._process.stdout.readline()):
-            self.close()
+        try:
+            self._child.start_and_wait()
+        except ChildEndedError:
             raise TokenmillError(
                 "the math-verify subprocess that compares answers failed to start",
-                where=" ".join(command),
+                where=" ".join(self._command),
                 fix=f"see its error above; {install_hint('--upgrade', 'math-verify[antlr4_13_2]')}",
-            )
-
-    def close(self) -> None:
-        if self._process is not None:
-            process, self._process = self._process, None
-            process.kill()
-            with contextlib.suppress(BrokenPipeError), process:  # closes its pipes, and waits for it
-                pass
+            ) from None
 
 
 _WORKER = _Worker()

@@ -1,13 +1,13 @@
-"""The subprocess in which ``math_values`` runs math-verify. It answers each JSON line with one.
+"""The subprocess in which ``math_values`` runs math-verify. Its requests and answers are JSON.
 
     {"answer": LATEX, "accepted": [LATEX], "cpu_seconds": 5} ──▶ {"value": TEXT, "right": true}
 
 With ``"is_prose": true``, both texts are written solutions, and "right" is null if the accepted one has no
 result.
 
-This script imports nothing from tokenmill. An answer that exceeds its CPU time or the memory limit ends the
-process. Unlike math-verify's own alarm, that limit does not depend on the machine's load, and works from any
-thread of the caller.
+This script imports nothing from tokenmill, so it reads and writes the messages of ``base.child_process``
+itself. An answer that exceeds its CPU time or the memory limit ends the process. Unlike math-verify's own
+alarm, that limit does not depend on the machine's load, and works from any thread of the caller.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ import resource
 import signal
 import sys
 from dataclasses import replace
-from typing import Any
+from typing import Any, BinaryIO
 
 _MEMORY_BYTES = 2 << 30
 _SPACE = re.compile(r"(\\\\)|\\[,;:! ]")
@@ -78,6 +78,11 @@ def _compare_prose(answer: str, accepted: list[str]) -> dict[str, Any]:
     return {"value": "", "right": math_verify.verify(reference_result, answer_result, timeout_seconds=None)}
 
 
+def _send(answers: BinaryIO, message: bytes) -> None:
+    answers.write(len(message).to_bytes(8) + message)
+    answers.flush()
+
+
 def main() -> None:
     """Answer requests until the input ends."""
     logging.disable()
@@ -86,11 +91,13 @@ def main() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES, _MEMORY_BYTES))
     # The CPU timer sends SIGPROF, whose default action ends the process.
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
-    print("ready", flush=True)
-    for request in map(json.loads, sys.stdin):
-        signal.setitimer(signal.ITIMER_PROF, request["cpu_seconds"])
-        compare = _compare_prose if request.get("is_prose") else _compare
-        print(json.dumps(compare(request["answer"], request["accepted"])), flush=True)
+    with open(int(sys.argv[1]), "rb") as requests, open(int(sys.argv[2]), "wb") as answers:
+        _send(answers, b"ready")
+        while head := requests.read(8):
+            request = json.loads(requests.read(int.from_bytes(head)))
+            signal.setitimer(signal.ITIMER_PROF, request["cpu_seconds"])
+            compare = _compare_prose if request.get("is_prose") else _compare
+            _send(answers, json.dumps(compare(request["answer"], request["accepted"])).encode())
 
 
 if __name__ == "__main__":

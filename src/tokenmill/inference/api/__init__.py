@@ -6,6 +6,7 @@ The server (``tokenmill.serving``) and the jobs that process batch files both us
 
     grammars            structured outputs
     grammar_trial       tests in a subprocess whether a grammar is safe to compile
+    grammar_worker      the program of that subprocess
     replies             tool calls and reasoning in chat replies
     scores              computes and formats log-probabilities
     responses           translates the Responses API to the chat API

@@ -4,18 +4,13 @@
 of a set or on the global random state, which only a new process can make reproducible. And some verifiers
 evaluate the answer, and only a process can be killed while it computes ``9**9**9**9``.
 
-The child reads one JSON request per line from stdin and writes one JSON reply per line to stdout. It exits
-when stdin is closed.
+Requests and replies are JSON.
 """
 
-import atexit
-import contextlib
 import functools
 import json
-import os
 import random
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Mapping
@@ -23,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from tokenmill.base.child_process import ChildEndedError, ChildProcess, Parent
 from tokenmill.base.child_python import same_path_command
 from tokenmill.base.extras import optional
 from tokenmill.errors import TrainingError
@@ -50,8 +46,9 @@ class DatasetProcess:
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         self._arguments = arguments
         self._lock = threading.Lock()
-        self._child: subprocess.Popen[str] | None = None
-        atexit.register(self.close)
+        # A fixed hash seed makes the iteration order of sets reproducible.
+        command = ["env", "PYTHONHASHSEED=0", *same_path_command(__name__, json.dumps(arguments))]
+        self._child = ChildProcess(command, new_session=True)
 
     def ask(self, request: Mapping[str, Any]) -> dict[str, Any]:
         """Send a request to the child process and return its reply.
@@ -64,15 +61,10 @@ class DatasetProcess:
             TrainingError: the child died for another reason than a scoring timeout.
         """
         with self._lock:
-            child = self._child = self._child or self._start()
-            assert child.stdin is not None
-            assert child.stdout is not None
-            with contextlib.suppress(BrokenPipeError):
-                print(json.dumps(request), file=child.stdin, flush=True)
-            if line := child.stdout.readline():
-                return dict(json.loads(line))
-            code = child.wait()
-            self.close()
+            try:
+                return dict(json.loads(self._child.ask(json.dumps(request).encode())))
+            except ChildEndedError as error:
+                code = error.exit_code
         # The child died without a reply. SIGALRM is the time limit of scoring, and SIGPROF that of
         # generation.
         if code == -signal.SIGALRM:
@@ -90,19 +82,9 @@ class DatasetProcess:
             fix=fix,
         )
 
-    def _start(self) -> subprocess.Popen[str]:
-        """Start the child with a fixed hash seed, which makes the iteration order of sets reproducible."""
-        command = ["env", "PYTHONHASHSEED=0", *same_path_command(__name__, json.dumps(self._arguments))]
-        return subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
-        )
-
     def close(self) -> None:
         """Kill the child process, if one is running."""
-        child, self._child = self._child, None
-        if child is not None:
-            with contextlib.suppress(BrokenPipeError), child:
-                child.kill()
+        self._child.close()
 
 
 def _build_reply(dataset: Any, entry: Mapping[str, Any], request: Mapping[str, Any]) -> dict[str, Any]:
@@ -119,13 +101,8 @@ def _build_reply(dataset: Any, entry: Mapping[str, Any], request: Mapping[str, A
 
 
 def _serve(arguments: Mapping[str, Any]) -> None:
-    """Answer the parent's requests until stdin is closed. This is the child's main function."""
-    # Keep the pipes to the parent on private descriptors, so that whatever the library prints or reads does
-    # not mix with the requests and replies.
-    requests = os.fdopen(os.dup(0))
-    replies = os.fdopen(os.dup(1), "w")
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)
+    """Answer the parent's requests until they end. This is the child's main function."""
+    parent = Parent()
     random.seed(0)
     dataset = import_library("factory").create_dataset(**arguments)
 
@@ -140,9 +117,9 @@ def _serve(arguments: Mapping[str, Any]) -> None:
         signal.setitimer(signal.ITIMER_PROF, 0)
         return entry
 
-    for request in map(json.loads, requests):
+    for request in map(json.loads, parent):
         reply = _build_reply(dataset, generate(request["number"]), request)
-        print(json.dumps(reply, default=str), file=replies, flush=True)
+        parent.answer(json.dumps(reply, default=str).encode())
 
 
 if __name__ == "__main__":
