@@ -1,8 +1,8 @@
 """Operating system calls that differ between Linux and macOS: cores, processes, memory and files.
 
-These functions spare their callers from testing the platform. On Linux they read ``/proc``, whose values
-earlier releases have also stored in runs. macOS has no ``/proc``, so psutil and sysctl(3) are used there.
-Functions marked "Linux only" have no macOS equivalent.
+These functions spare their callers from testing the platform. Processes and network addresses come from
+psutil. What psutil does not report comes from ``/proc`` on Linux, and from sysctl(3) on macOS. Functions
+marked "Linux only" have no macOS equivalent.
 
 psutil and ctypes are imported inside the functions, since every task imports this module.
 """
@@ -13,10 +13,12 @@ import fcntl
 import os
 import resource
 import signal
-import sys
 import threading
 import time
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 IS_MACOS = os.uname().sysname == "Darwin"
 IS_WSL = "microsoft" in os.uname().release.lower()
@@ -47,12 +49,7 @@ _MAX_OPEN_FILES = 10240
 _PARENT_POLL_SECONDS = 0.5
 # Positions in the result of ``_read_stat_fields``. See proc(5).
 _STAT_STATE = 0
-_STAT_PARENT = 1
-_STAT_GROUP = 2
-_STAT_SESSION = 3
 _STAT_FLAGS = 6
-_STAT_USER_TIME = 11
-_STAT_SYSTEM_TIME = 12
 _STAT_START_TIME = 19
 _DEAD_STATES = "ZX"
 
@@ -112,18 +109,12 @@ def machine_id() -> str:
 def start_time(pid: int) -> str:
     """Return a string that identifies a process's start, to tell it from a later one with its PID.
 
-    On Linux this is the start time in clock ticks since boot. The string is empty if the process has ended.
+    The string is empty if the process has ended. Leases and driver locks store it, so it must not shift when
+    the clock is set, as psutil's ``create_time`` does. On Linux it is the start in clock ticks since boot.
     """
     if IS_MACOS:
-        import psutil
-
-        with contextlib.suppress(psutil.Error):
-            process = psutil.Process(pid)
-            if process.status() != psutil.STATUS_ZOMBIE:
-                # The hash covers the PID and start time. Unlike create_time(), it survives a change of the
-                # clock.
-                return str(hash(process))
-        return ""
+        # The hash covers the PID and the start time, and survives a change of the clock.
+        return _ask_process(pid, lambda process: "" if _is_zombie(process) else str(hash(process)), "")
     fields = _read_stat_fields(pid)
     is_alive = len(fields) > _STAT_START_TIME and fields[_STAT_STATE] not in _DEAD_STATES
     return fields[_STAT_START_TIME] if is_alive else ""
@@ -196,24 +187,17 @@ def peak_rss_bytes() -> int:
 
 
 def read_private_bytes() -> int:
-    """Return this process's resident memory in bytes, or 0 if unknown.
+    """Return ``read_process_bytes`` of this process."""
+    return read_process_bytes(os.getpid())
 
-    On Linux, memory-mapped files are not counted.
+
+def read_process_bytes(pid: int) -> int:
+    """Return a process's resident memory in bytes, or 0 if unknown.
+
+    On Linux, memory-mapped files and shared memory are not counted.
     """
-    if IS_MACOS:
-        import psutil
-
-        return int(psutil.Process().memory_info().rss)
-    return read_process_bytes("self")
-
-
-def read_process_bytes(pid: int | str) -> int:
-    """Return a process's resident memory without mapped files, or 0 if unknown (Linux only)."""
-    fields = _read_text(f"/proc/{pid}/statm").split()
-    if not fields:
-        return 0
-    _, resident, shared, *_ = map(int, fields)
-    return (resident - shared) * resource.getpagesize()
+    memory = _ask_process(pid, lambda process: process.memory_info(), None)
+    return 0 if memory is None else int(memory.rss - getattr(memory, "shared", 0))
 
 
 def evict_from_page_cache(descriptor: int, end: int) -> None:
@@ -294,9 +278,10 @@ def read_available_bytes() -> int | None:
 
 
 def list_processes() -> list[int]:
-    """Return the PIDs of all visible processes on Linux, or an empty list on macOS."""
-    names = os.listdir("/proc") if os.path.isdir("/proc") else []
-    return [int(name) for name in names if name.isdigit()]
+    """Return the PIDs of all visible processes."""
+    import psutil
+
+    return list(psutil.pids())
 
 
 class ProcessFacts(NamedTuple):
@@ -305,74 +290,42 @@ class ProcessFacts(NamedTuple):
     parent: int
     group: int
     session: int
-    is_fork: bool
-    """Whether the process was forked without exec, as the workers of a DataLoader are."""
 
 
 def describe_processes() -> dict[int, ProcessFacts]:
     """Return the facts about every visible process by PID, leaving out zombies."""
-    if IS_MACOS:
-        return _describe_macos_processes()
-    processes = {}
-    for pid in list_processes():
-        fields = _read_stat_fields(pid)
-        if fields and fields[_STAT_STATE] not in _DEAD_STATES:
-            processes[pid] = ProcessFacts(
-                parent=int(fields[_STAT_PARENT]),
-                group=int(fields[_STAT_GROUP]),
-                session=int(fields[_STAT_SESSION]),
-                is_fork=bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC),
-            )
-    return processes
+    described = {pid: _ask_process(pid, _describe_process, None) for pid in list_processes()}
+    return {pid: facts for pid, facts in described.items() if facts is not None}
 
 
-def _describe_macos_processes() -> dict[int, ProcessFacts]:
-    """List the processes on macOS. No process counts as a fork, since Python uses exec there."""
-    import psutil
+def _describe_process(process: Any) -> ProcessFacts | None:
+    """Return the facts about a ``psutil.Process``, or None for a zombie."""
+    with process.oneshot():
+        if _is_zombie(process):
+            return None
+        return ProcessFacts(process.ppid(), os.getpgid(process.pid), os.getsid(process.pid))
 
-    processes = {}
-    for pid in psutil.pids():
-        with contextlib.suppress(psutil.Error, OSError):
-            process = psutil.Process(pid)
-            if process.status() != psutil.STATUS_ZOMBIE:
-                processes[pid] = ProcessFacts(process.ppid(), os.getpgid(pid), os.getsid(pid), is_fork=False)
-    return processes
+
+def is_fork(pid: int) -> bool:
+    """Return whether a process was forked without exec, as the workers of a DataLoader are (Linux only)."""
+    fields = _read_stat_fields(pid)
+    return bool(fields) and bool(int(fields[_STAT_FLAGS]) & _PF_FORKNOEXEC)
 
 
 def read_process_name(pid: int) -> str:
     """Return a process's short name, as shown by ``top``, or "" if the process has ended."""
-    if not IS_MACOS:
-        return _read_text(f"/proc/{pid}/comm").strip()
-    import psutil
-
-    with contextlib.suppress(psutil.Error, OSError):
-        return str(psutil.Process(pid).name())
-    return ""
+    return _ask_process(pid, lambda process: str(process.name()), "")
 
 
 def read_cpu_seconds(pid: int) -> float:
     """Return the CPU time that a process has used, or 0 if the process has ended."""
-    if not IS_MACOS:
-        fields = _read_stat_fields(pid)
-        ticks = int(fields[_STAT_USER_TIME]) + int(fields[_STAT_SYSTEM_TIME]) if fields else 0
-        return ticks / os.sysconf("SC_CLK_TCK")
-    import psutil
-
-    with contextlib.suppress(psutil.Error, OSError):
-        times = psutil.Process(pid).cpu_times()
-        return float(times.user + times.system)
-    return 0.0
+    times = _ask_process(pid, lambda process: process.cpu_times(), None)
+    return 0.0 if times is None else float(times.user + times.system)
 
 
 def read_command_line(pid: int) -> str:
     """Return a process's arguments joined by spaces, or "" if they cannot be read."""
-    if not IS_MACOS:
-        return _read_text(f"/proc/{pid}/cmdline").replace("\0", " ")
-    import psutil
-
-    with contextlib.suppress(psutil.Error, OSError):
-        return " ".join(psutil.Process(pid).cmdline())
-    return ""
+    return _ask_process(pid, lambda process: " ".join(process.cmdline()), "")
 
 
 def adopt_orphans(*, is_on: bool) -> None:
@@ -426,9 +379,8 @@ def list_open_paths() -> list[str]:
 
 
 def read_parent(pid: int) -> int:
-    """Return a process's parent PID, or 0 if unknown (Linux only)."""
-    fields = _read_stat_fields(pid)
-    return int(fields[_STAT_PARENT]) if fields else 0
+    """Return a process's parent PID, or 0 if unknown."""
+    return _ask_process(pid, lambda process: int(process.ppid()), 0)
 
 
 def count_oom_kills() -> int:
@@ -523,12 +475,35 @@ def is_in_memory(path: str) -> bool:
     return types.get(mount_point) in ("tmpfs", "ramfs")
 
 
-def parse_address_family(head: bytes) -> int:
-    """Return the address family from the first two bytes of a ``sockaddr``.
+def list_interface_ips() -> list[tuple[str, str]]:
+    """Return the IPv4 and IPv6 addresses of the interfaces that have a link, as (interface, address)."""
+    import socket
 
-    On macOS the first byte is the length, and only the second is the family.
-    """
-    return head[1] if IS_MACOS else int.from_bytes(head, sys.byteorder)
+    import psutil
+
+    running = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    return [
+        (name, address.address)
+        for name, addresses in psutil.net_if_addrs().items()
+        if name.partition(":")[0] in running  # an alias such as eth0:1 has the link of eth0
+        for address in addresses
+        if address.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+
+
+def _ask_process(pid: int, read: Callable[[Any], T], default: T) -> T:
+    """Call ``read`` with a ``psutil.Process``, or return ``default`` if it has ended or is hidden."""
+    import psutil
+
+    try:
+        return read(psutil.Process(pid))
+    except (psutil.Error, OSError):
+        return default
+
+
+def _is_zombie(process: Any) -> bool:
+    """Return whether a ``psutil.Process`` has exited, and only waits to be reaped."""
+    return process.status() in ("zombie", "dead")
 
 
 def _read_text(path: str) -> str:

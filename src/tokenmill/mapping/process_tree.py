@@ -164,7 +164,7 @@ class ProcessTree:
         group_members = {
             pid
             for pid, facts in processes.items()
-            if facts.group in groups and not facts.is_fork and not _is_helper(pid)
+            if facts.group in groups and not system.is_fork(pid) and not _is_helper(pid)
         }
         return roots | launcher_workers | group_members
 

@@ -6,9 +6,7 @@ not resolve on other nodes.
 """
 
 import contextlib
-import ctypes
 import ipaddress
-import os
 import queue
 import socket
 import threading
@@ -18,10 +16,6 @@ from dataclasses import dataclass
 
 from tokenmill.base import system
 
-_RUNNING_FLAGS = 0x1 | 0x40
-"""The flags IFF_UP and IFF_RUNNING of netdevice(7). An interface without a link has only IFF_UP."""
-_ADDRESS_BYTES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-"""The offset and length of the IP address within a ``sockaddr``, by address family."""
 _CONNECT_SECONDS = 5.0
 _GRACE_SECONDS = 0.5
 """Time to wait for the other addresses once one has answered. A firewall may drop their packets."""
@@ -54,53 +48,24 @@ class Route:
     problem: str = ""
 
 
-class _Entry(ctypes.Structure):
-    """The first fields of ``struct ifaddrs``, from getifaddrs(3)."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )
-
-
 def list_addresses() -> list[Address]:
     """Return the addresses of all interfaces that have a link.
 
     IPv4 comes before IPv6. Within each, the addresses to which the node's host name resolves come first.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    first_entry = ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first_entry)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    addresses = []
-    pointer = first_entry.value
-    while pointer:  # getifaddrs returns a linked list
-        entry = _Entry.from_address(pointer)
-        is_running = entry.flags & _RUNNING_FLAGS == _RUNNING_FLAGS
-        ip = _read_ip(entry.address) if is_running else ""
-        if ip:
-            addresses.append(Address(interface=os.fsdecode(entry.name), ip=ip))
-        pointer = entry.next
-    libc.freeifaddrs(first_entry)
+    addresses = [
+        Address(interface=interface, ip=ip)
+        for interface, ip in system.list_interface_ips()
+        if not _needs_scope(ip)
+    ]
     host_name_ips = _resolve_own_name()
     return sorted(addresses, key=lambda address: (":" in address.ip, address.ip not in host_name_ips))
 
 
-def _read_ip(sockaddr: int | None) -> str:
-    """Return the IP address in a ``sockaddr``.
-
-    The result is empty for other address families, and for link-local IPv6 addresses, which need a scope.
-    """
-    if not sockaddr:
-        return ""
-    family = system.parse_address_family(ctypes.string_at(sockaddr, 2))
-    if family not in _ADDRESS_BYTES:
-        return ""
-    offset, length = _ADDRESS_BYTES[family]
-    ip = ipaddress.ip_address(ctypes.string_at(sockaddr + offset, length))
-    return "" if family == socket.AF_INET6 and ip.is_link_local else str(ip)
+def _needs_scope(ip: str) -> bool:
+    """Return whether an address is a link-local IPv6 address, which is valid only with its interface."""
+    address = ipaddress.ip_address(ip)
+    return address.version == 6 and address.is_link_local
 
 
 def _resolve_own_name() -> set[str]:

@@ -195,8 +195,9 @@ def test_memory_watch_counts_cgroup_memory_used_by_other_processes(
 
 def test_process_memory_readings_include_shared_memory(monkeypatch):
     rollup = "00-ff ---p 0 [rollup]\nPss: 9 kB\nPss_Anon: 2 kB\nPss_Shmem: 3 kB\n"
-    files = {"/proc/7/statm": "9 5 4", "/proc/7/status": "RssShmem:\t 6 kB\n", "/proc/7/smaps_rollup": rollup}
+    files = {"/proc/7/status": "RssShmem:\t 6 kB\n", "/proc/7/smaps_rollup": rollup}
     monkeypatch.setattr(system, "_read_text", files.get)
+    monkeypatch.setattr(system, "read_process_bytes", lambda pid: 4096)
     assert (system.read_shared_bytes(7), system.read_proportional_bytes(7)) == (6 * 1024, 5 * 1024)
 
 

@@ -17,7 +17,6 @@ SYSCTL = {
     b"kern.bootsessionuuid": b"5E6FFEBE-0000-4000-8000-000000000000",
     b"machdep.cpu.brand_string": b"Apple M2",
 }
-LIBC = ctypes.CDLL(None)
 
 
 def is_ours():
@@ -99,23 +98,11 @@ def putenv(real, name, value):
 
 
 class LibSystem:
-    """The C library without prctl, mallopt and malloc_trim, and with the ``sockaddr`` of BSD."""
-
-    freeifaddrs = LIBC.freeifaddrs
+    """The C library without prctl, mallopt and malloc_trim."""
 
     def sysctlbyname(self, name, value, *_):
         value.value = SYSCTL[name]
         return 0
-
-    def getifaddrs(self, first):
-        status = LIBC.getifaddrs(first)
-        entry = first._obj.value
-        while entry:
-            entry, _, _, address = (ctypes.c_void_p * 4).from_address(entry)
-            if address:
-                family = ctypes.c_ushort.from_address(address).value
-                ctypes.memmove(address, bytes([16, family]), 2)
-        return status
 
 
 class Library(ctypes.CDLL):
