@@ -14,9 +14,8 @@ from tokenmill.alignment.task_metrics.tasks import read_tasks
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.given_inputs.prompt_column import find_trained_prompts
-from tokenmill.recipes.loading import find_recipe, load_edition, load_recipe
+from tokenmill.recipes.loading import load_recipe
 from tokenmill.run_folder.reading import folders_of
-from tokenmill.run_folder.record.fields import EDITION
 from tokenmill.tokens.chat.fitting_columns import find_fitting_columns
 
 TRAINED = {"prompt": "text", "completion": "label"}
@@ -39,8 +38,8 @@ def write_tickets(name, numbers):
     write_rows(Path(name), rows)
 
 
-def load_configs(recipe, *overrides, edition=EDITION):
-    return {job.name: job.config for job in load_edition(find_recipe(recipe), overrides, edition).jobs}
+def load_configs(recipe, *overrides):
+    return {job.name: job.config for job in load_recipe(recipe, overrides).jobs}
 
 
 @pytest.fixture(scope="module")
@@ -110,16 +109,6 @@ class TestAfterTraining:
         refusal = tokenmill("evaluate router --tasks valid.jsonl,sums.jsonl --dry-run", exit_code=1)
         assert "this file has its own" in refusal
 
-    def test_chat_benchmark_without_the_trained_system_prompt_logs_a_warning(self, caplog):
-        def is_warned(*overrides, edition=EDITION):
-            caplog.clear()
-            load_configs("sft", *SECOND_STAGE, *overrides, edition=edition)
-            return "trained with the system prompt" in caplog.text
-
-        assert not is_warned("benchmarks.tasks=[sums.jsonl]")
-        assert is_warned("benchmarks.tasks=[sums.jsonl]", edition=9)
-        assert "keeps its old scores" in caplog.text
-
     def test_keep_old_inputs_reuses_finished_sft_job_after_validation_file_changes(self):
         shutil.rmtree("router")  # it was trained on the files of another folder
 
@@ -141,11 +130,6 @@ class TestAfterTraining:
         # Resuming with the flag returns to the first job folder.
         tokenmill("resume router --keep-old-inputs")
         assert folders_of("router")["sft"].folder_name == first.name
-
-    def test_keep_best_metric_enables_checkpoint_selection_in_an_earlier_recipe_edition(self):
-        given = [*SECOND_STAGE, "eval_data=valid.jsonl", f"examples.config.columns={json.dumps(TRAINED)}"]
-        assert not load_configs("sft", *given, edition=9)["sft"].get("task_metrics")
-        assert load_configs("sft", *given, "keep_best=macro_f1", edition=9)["sft"]["selection"]
 
     def test_task_metrics_of_second_sft_stage_inherit_columns_of_first_stage(self):
         configs = load_configs("sft", *SECOND_STAGE, "eval_data=valid.jsonl", "keep_best=macro_f1")

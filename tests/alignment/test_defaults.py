@@ -60,12 +60,6 @@ def test_default_batch_size_epochs_and_learning_rate_depend_on_data_model_and_lo
     assert chosen.steps_for(num_examples) == config.steps_for(num_examples) == expected[3]
 
 
-def test_sft_and_dpo_jobs_of_earlier_releases_keep_their_former_default_hyperparameters():
-    for name, rate in (("sft", 2e-5), ("dpo", 1e-6)):
-        former = recipes.load_recipe(name, need_inputs=False).jobs[-1].former_config
-        assert (former["batch_size"], former["num_epochs"], former["learning_rate"]) == (32, 1.0, rate)
-
-
 def test_sft_report_lists_chosen_hyperparameters_and_warns_of_too_few_steps(small, tmp_path):
     def notes(name, config):
         task = task_of(tmp_path / name, small["conversations"])

@@ -233,18 +233,17 @@ def test_heldout_split_does_not_depend_on_number_of_shards_files_or_tasks(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("edition", "settings", "options", "suffix"),
+    ("settings", "options", "suffix"),
     [
-        (5, [], {}, ""),
-        (6, [], DEFAULTS, "#validation=auto"),
-        (6, ["inputs.eval_data=/b.jsonl"], DEFAULTS, ""),
-        (6, ["heldout_share=0.05"], {"heldout_by": "near_copies"}, ""),
+        ([], DEFAULTS, "#validation=auto"),
+        (["inputs.eval_data=/b.jsonl"], DEFAULTS, ""),
+        (["heldout_share=0.05"], {"heldout_by": "near_copies"}, ""),
     ],
 )
-def test_heldout_split_defaults_depend_on_the_recipe_edition(edition, settings, options, suffix):
+def test_heldout_split_defaults_depend_on_the_settings(settings, options, suffix):
     values = yaml_values.load_yaml(recipes.find_recipe("sft"))
     settings = ["inputs.conversations=hf://datasets/a/b", *settings]
-    recipe = recipes.recipe_of_values(values, settings, need_inputs=False, edition=edition)
+    recipe = recipes.recipe_of_values(values, settings, need_inputs=False)
     [job] = [each for each in recipe.jobs if each.name == "examples"]
     assert {name: job.config[name] for name in DEFAULTS if name in job.config} == options
     assert repr(f"hf://datasets/a/b{suffix}") in repr(recipe.inputs["conversations"])

@@ -192,15 +192,6 @@ def test_planned_checkpoint_file_count_and_disk_use_match_hand_calculation(plan)
     assert often.disk_bytes - once.disk_bytes == 3 * once.values["checkpoints"]["num_bytes"]
 
 
-def test_former_configs_of_alignment_jobs_keep_defaults_of_earlier_releases():
-    jobs = {job.name: job for job in load_recipe("dpo", need_inputs=False).jobs}
-    jobs |= {job.name: job for job in load_recipe("rlhf", need_inputs=False).jobs}
-    for name in ("reference", "dpo", "policy"):
-        former = jobs[name].former_config
-        assert (former["dtype"], former["parallel"]["recompute"]) == ("float32", "none")
-        assert not {"triton", "offload", "sharding"} & {*former, *former["parallel"]}
-
-
 @pytest.mark.not_quick
 def test_run_rejects_job_exceeding_gpu_memory_before_creating_the_run_folder(inputs, tmp_path):
     overrides = [f"--set={each}" for each in (*inputs("sft", "70b"), *gpus("sft", 2))]

@@ -11,7 +11,6 @@ from typer.testing import CliRunner
 from tokenmill.api.evaluation_results import list_details, ranked_models, read_records
 from tokenmill.cli import app
 from tokenmill.inference.resolving import resolve_model
-from tokenmill.recipes.loading import find_recipe, load_edition
 from tokenmill.run_folder.reading import folders_of
 
 pytestmark = pytest.mark.not_quick
@@ -225,11 +224,3 @@ def test_evaluate_recipe_accepts_task_definitions_and_column_flags():
     Path("theirs.yaml").write_text("task: theirs\nprocess_docs: !function utils.read\n")
     for flags in ("theirs.yaml", "test.csv --tasks theirs.yaml"):
         assert "tokenmill evaluate MODEL --tasks" in invoke(f"{words} {flags} --dry-run", code=1)
-
-
-def test_evaluate_recipe_of_an_earlier_edition_keeps_its_job_configs():
-    recipe = load_edition(find_recipe("evaluate"), ["inputs.checkpoints=router", "inputs.items=test.csv"], 9)
-    jobs = {job.name: job for job in recipe.jobs}
-    assert "models" not in jobs["leaderboard"].config or not jobs["leaderboard"].config["models"]
-    assert dict(jobs["leaderboard"].inputs) == {"results": "results.results"}
-    assert not jobs["evaluate"].config.get("conversations")

@@ -252,25 +252,23 @@ def test_tool_call_rows_are_scored_as_a_separate_task_from_text_answers(server, 
 
 
 @pytest.mark.parametrize(
-    ("edition", "name", "expected"),
-    [(5, "mine.jsonl", None), (6, "chats.csv", None), (6, "mine.jsonl", {"tool_calls": True})],
+    ("name", "expected"),
+    [("chats.csv", None), ("mine.jsonl", {"tool_calls": True})],
 )
-def test_tool_call_scoring_changes_the_job_config_only_in_new_editions(server, edition, name, expected):
+def test_tool_call_scoring_changes_the_job_config_only_for_rows_with_calls(server, name, expected):
     write_calls()
     model = BenchmarkedModel(endpoint={"base_url": server.url, "model": "theirs"})
-    section = Benchmarking(BenchmarksConfig(tasks=(name,), models={"a": model}), Place("mine.yaml"), edition)
+    section = Benchmarking(BenchmarksConfig(tasks=(name,), models={"a": model}), Place("mine.yaml"))
     jobs, _ = section.added_to({}, {}, need_inputs=True)
     assert jobs["evaluate-a"]["config"].get("conversations") == expected
 
 
-def test_evaluation_started_by_an_earlier_release_is_not_recomputed(server, monkeypatch):
+def test_evaluation_started_with_other_defaults_is_not_recomputed(server, monkeypatch):
     write_calls()
-    with monkeypatch.context() as released:  # it had edition 5, and did not record that
-        for module in ("benchmarks", "editions"):
-            released.setattr(f"tokenmill.recipes.{module}.has_change", lambda edition, change: False)
+    with monkeypatch.context() as earlier_commit:
+        earlier_commit.setattr("tokenmill.recipes.job_defaults._NEW_JOB_DEFAULTS", ())
+        earlier_commit.setattr("tokenmill.recipes.for_run._find_loaded_commit", lambda: "earlier")
         before = evaluate(server, "mine.jsonl")
-    path = Path(before.run_dir, "run_record.json")
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"choices": None}))
     server.requests.clear()
     next(Path(before.run_dir).glob("jobs/*/served_model.json")).unlink()
     assert evaluate(server, "mine.jsonl").rows == before.rows

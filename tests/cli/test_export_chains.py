@@ -93,19 +93,10 @@ def test_exports_default_to_the_system_prompt_of_the_second_fine_tuning(model, s
             assert "First" not in Path(kind, "tokenizer_config.json").read_text()
 
 
-@pytest.mark.parametrize(
-    ("edition", "config"),
-    [
-        (5, None),
-        (6, {"prompt_defaults": "template"}),
-        (7, {"prompt_defaults": "template"}),
-        (8, {"prompt_defaults": "template", "exact_tokenizer": True}),
-    ],
-)
-def test_export_job_of_an_earlier_recipe_edition_keeps_its_config(edition, config):
+def test_export_job_gets_prompt_defaults_and_exact_tokenizer():
     jobs = {"out": {"entry": "tokenmill.training.checkpointing.pretrained.run_export"}}
-    draft = write_new_defaults(RecipeDraft(jobs=jobs, inputs={}, place="recipe", edition=edition))
-    assert draft.jobs["out"].get("config") == config
+    draft = write_new_defaults(RecipeDraft(jobs=jobs, inputs={}, place="recipe"))
+    assert draft.jobs["out"]["config"] == {"prompt_defaults": "template", "exact_tokenizer": True}
 
 
 @pytest.mark.slow_except("False")

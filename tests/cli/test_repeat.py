@@ -28,7 +28,7 @@ from tokenmill.operations.repeating import list_changed_modules
 from tokenmill.recipes import repetition
 from tokenmill.run_folder.jobs.job import Job
 from tokenmill.run_folder.jobs.ports import role_of_entry
-from tokenmill.run_folder.record.fields import EDITION, RunSoftware
+from tokenmill.run_folder.record.fields import RunSoftware
 from tokenmill.run_folder.record.stored import read_record
 
 ENTRY = """
@@ -298,7 +298,7 @@ def test_repeat_and_record_reject_bad_options_edited_sources_and_damaged_records
     assert "different content" in mill("repeat run", 1).output
 
     # A record that is damaged, or from a later release.
-    for text, message in {"{": "damaged", "[]": "damaged", '{"format": 2}': "a newer version"}.items():
+    for text, message in {"{": "damaged", "[]": "damaged", '{"format": 3}': "a newer version"}.items():
         Path("run/run_record.json").write_text(text)
         assert message in mill("record run", 1).output
 
@@ -319,7 +319,7 @@ def test_missing_run_record_is_written_by_resume_but_not_by_read_only_commands()
     mill("resume run")
     assert json.loads(Path("run/run_record.json").read_text())["choices"] is None
     mill("run mine.yaml --run-dir run")
-    assert read_record("run").choices.edition == EDITION
+    assert read_record("run").choices.defaults_digest
 
 
 def in_new_process(line):

@@ -22,7 +22,6 @@ from tokenmill.data.formats.column_types import infer_type, merge_types
 from tokenmill.data.publishing import destination
 from tokenmill.data.publishing.destination import list_data_files
 from tokenmill.errors import ConfigError, InputError, NetworkError
-from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.storage import hub_upload
 from tokenmill.storage.hub_upload import HubUpload
@@ -349,6 +348,21 @@ def read_tree(folder):
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+SINGLE_TASK_RECIPE = """
+name: publish
+inputs: {documents: null}
+jobs:
+  survey: {extends: publish.survey}
+  schema: {extends: publish.schema}
+  parquet: {extends: publish.parquet}
+  publish:
+    entry: tokenmill.data.publishing.jobs.run_publish
+    inputs: {dataset: parquet.dataset, schema: schema.schema}
+    config: {folder: "", licence: ""}
+    sharding: {mode: whole}
+"""
+
+
 @pytest.mark.not_quick
 @pytest.mark.parametrize(
     "options",
@@ -364,9 +378,9 @@ def read_tree(folder):
 )
 def test_sharded_upload_publishes_the_same_files_as_a_single_task(tmp_path, options):
     (tmp_path / "in.jsonl").write_text("".join(f'{{"text": "Text {n:03}"}}\n' for n in range(160)))
-    earlier = file_of_edition(recipes.find_recipe("publish"), 4)
+    (tmp_path / "single.yaml").write_text(SINGLE_TASK_RECIPE)
     commands = {
-        "one": f"{earlier} --executor local",
+        "one": f"{tmp_path}/single.yaml --executor local",
         "many": f"publish --set jobs.upload.sharding.target_bytes=600 {options}",
     }
     for name, command in commands.items():

@@ -9,7 +9,6 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of
 
-from tokenmill.config import values as config_values
 from tokenmill.config.yaml_values import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
@@ -386,12 +385,6 @@ def test_engine_config_resolves_device_and_dtype_from_the_local_rank(
     assert resolve_engine(config, 1) == config
     with pytest.raises(ConfigError, match="where: device"):
         resolve_engine(EngineConfig(device="cuda:4"))
-
-
-def test_former_engine_defaults_stay_cpu_and_float32_for_jobs_of_earlier_releases() -> None:
-    former = config_values.plain(EngineConfig(), former_defaults=True)
-    sizes = {"batch_tokens": 0, "cache_tokens": 0, "seq_len": 0, "num_threads": 1, "tp": 1, "pp": 1}
-    assert former == {"device": "cpu", "dtype": "float32", **sizes}
 
 
 def test_generation_stops_when_the_is_over_callback_returns_true() -> None:

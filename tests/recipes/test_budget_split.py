@@ -3,12 +3,10 @@
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tokenmill.recipes.budget.config import BudgetConfig
 from tokenmill.recipes.budget.split import split_budget
 from tokenmill.recipes.budget.text import TextAmount, amount_of, reading_of
-from tokenmill.recipes.loading import load_edition
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.listing.locations import files_of_paths
 
@@ -18,7 +16,6 @@ def amount(name: str, num_bytes: float) -> TextAmount:
 
 
 DATA_SET, DUMP = amount("a.parquet", 4e12), amount("CC-MAIN-0.warc.gz", 8e13)
-SHARE_OF_RELEASE_0_7 = 0.04
 """The share of a crawl that release 0.7 reads with the recipe of the last test."""
 
 
@@ -89,26 +86,3 @@ def test_input_path_with_a_user_given_share_gets_no_second_share_suffix(tmp_path
 )
 def test_token_estimate_for_web_pages_is_close_to_real_counts(name, num_bytes, counted):
     assert counted / 3 < amount(name, num_bytes).num_tokens < 1.25 * counted
-
-
-@pytest.mark.not_quick
-def test_budget_of_an_older_run_keeps_the_former_cost_of_extraction(tmp_path: Path):
-    recipe = yaml.safe_load((Path(__file__).parents[2] / "configs/recipes/chat-model.yaml").read_text())
-    blocks = recipe["jobs"]["clean"]["config"]["blocks"]
-    blocks[1:2] = [{"kind": "page_language"}, {"kind": "extract", "extractor": "trafilatura"}]
-    (tmp_path / "mine.yaml").write_text(yaml.safe_dump(recipe))
-    (tmp_path / "chats.jsonl").write_text('{"prompt": "Hello", "completion": "Hi"}\n')
-    with (tmp_path / "crawl.warc.gz").open("wb") as file:
-        file.truncate(10**10)
-    overrides = [
-        f"inputs.documents={tmp_path}/crawl.warc.gz",
-        f"inputs.conversations={tmp_path}/chats.jsonl",
-        "budget={gpus: 1, cpus: 2}",  # few cores for a GPU, so that extraction limits the share
-    ]
-
-    def find_sampled_share(edition):
-        jobs = load_edition(str(tmp_path / "mine.yaml"), overrides, edition).jobs
-        return next(job.sharding.sample["source"] for job in jobs if job.name == "clean")
-
-    assert find_sampled_share(9) == SHARE_OF_RELEASE_0_7
-    assert find_sampled_share(10) > 2 * SHARE_OF_RELEASE_0_7

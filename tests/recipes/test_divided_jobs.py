@@ -1,9 +1,8 @@
-"""Overrides written for the single Bloom filter of edition 4 also work with the partitioned filter."""
+"""Overrides written for a single Bloom filter also work with the partitioned filter."""
 
 import pytest
 
 from tokenmill import recipes
-from tokenmill.recipes.loading import load_edition
 
 FILTERS = pytest.mark.parametrize(
     ("recipe", "first", "merge", "second"),
@@ -47,10 +46,13 @@ def test_sharding_override_on_either_bloom_filter_pass_applies_to_both(recipe, f
         "dedup.config.filters=''; dedup.inputs={documents: filter.documents, counts: count.counts}",
     ],
 )
-def test_overrides_incompatible_with_sparse_bloom_filters_fall_back_to_edition_4_jobs(settings):
+def test_overrides_incompatible_with_sparse_bloom_filters_fall_back_to_a_single_filter(settings):
     overrides = [f"jobs.{each}" for each in settings.split("; ")]
-    earlier = load_edition(recipes.find_recipe("dclm"), overrides, 4, need_inputs=False)
-    assert tuple(load("dclm", *overrides).values()) == earlier.jobs
+    jobs = load("dclm", *overrides)
+    assert "bits" not in jobs
+    assert not jobs["ngrams"].config.get("sparse")
+    assert "answers" not in jobs["dedup"].inputs
+    assert not jobs["dedup"].config.get("answers")
 
 
 def test_short_override_key_earlier_is_unambiguous_in_the_dclm_recipe():

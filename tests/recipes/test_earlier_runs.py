@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill import recipes
+from tokenmill.api.saved_command import load_for_run
 from tokenmill.cli import app
 from tokenmill.data.removal_rules.record import read_removals
 from tokenmill.errors import ConfigError, InputChangedError, InputError
 from tokenmill.recipes.corpus.earlier import _refuse_forgotten_languages
-from tokenmill.recipes.for_run import load_for_run
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.reading import folders_of
 

@@ -6,7 +6,7 @@ import pytest
 
 from tokenmill import recipes
 from tokenmill.errors import ConfigError, InputError
-from tokenmill.recipes.loading import find_recipe, load_edition
+from tokenmill.recipes.loading import load_recipe
 
 IMPORT = "tokenmill.training.checkpointing.pretrained.run_import"
 
@@ -46,18 +46,15 @@ def test_external_model_gets_an_import_job_that_also_supplies_its_tokenizer(
 
 
 @pytest.mark.parametrize(
-    ("name", "given", "edition", "expected"),
+    ("name", "given", "expected"),
     [
-        ("evaluate", ["checkpoints=folder", "items=items.jsonl"], 6, True),
-        ("evaluate", ["checkpoints=folder", "items=items.jsonl"], 5, False),
-        ("sft", ["model=folder", "conversations=items.jsonl"], 6, False),
+        ("evaluate", ["checkpoints=folder", "items=items.jsonl"], True),
+        ("sft", ["model=folder", "conversations=items.jsonl"], False),
     ],
 )
 @pytest.mark.usefixtures("files")
-def test_external_model_is_read_in_place_except_for_training_or_in_older_editions(
-    name, given, edition, expected
-) -> None:
-    recipe = load_edition(find_recipe(name), [f"inputs.{text}" for text in given], edition)
+def test_external_model_is_read_in_place_except_for_training(name, given, expected) -> None:
+    recipe = load_recipe(name, [f"inputs.{text}" for text in given])
     assert recipe.jobs[0].config.get("in_place", False) == expected
 
 

@@ -26,7 +26,7 @@ from tokenmill.recipes.flags.short_keys import preview_overrides
 from tokenmill.recipes.flags.standard import ALL_OPTIONS, STANDARD_OPTIONS
 from tokenmill.recipes.flags.translation import LATER_COMMAND_OPTIONS, translate_flags
 from tokenmill.recipes.given_inputs.prompt_column import use_prompt_column
-from tokenmill.recipes.loading import _TASKS, load_edition, read_draft
+from tokenmill.recipes.loading import _TASKS, load_recipe, read_draft
 from tokenmill.run_folder.reading import folders_of
 
 GIB = 2**30
@@ -726,16 +726,16 @@ def test_python_api_refuses_cli_only_shorthands_and_names_the_replacement():
 
 @pytest.mark.not_quick
 @pytest.mark.parametrize("recipe", ["sft", "dpo", "reward-model", "verifiable-rewards"])
-def test_eval_steps_flag_disables_default_heldout_points_except_in_older_edition(recipe):
+def test_eval_steps_flag_disables_default_heldout_points(recipe):
     name, overrides = translate(f"{recipe} --eval-steps 10")
 
-    def find_points(edition, *changes):
-        loaded = load_edition(recipes.find_recipe(name), changes, edition, need_inputs=False)
+    def find_points(*changes):
+        loaded = load_recipe(name, changes, need_inputs=False)
         return [job.config.get("heldout_points", 10) for job in loaded.jobs if job.kind.is_tuning]
 
-    assert find_points(6, *overrides) == [0]
-    assert find_points(5, *overrides) == find_points(6) == [10]
-    assert find_points(6, *overrides, f"jobs.{overrides[0].path[1]}.config.heldout_points=4") == [4]
+    assert find_points(*overrides) == [0]
+    assert find_points() == [10]
+    assert find_points(*overrides, f"jobs.{overrides[0].path[1]}.config.heldout_points=4") == [4]
 
 
 def test_sft_offers_column_and_system_prompt_flags_and_prints_per_task_resources(capsys):

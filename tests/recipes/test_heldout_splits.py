@@ -5,9 +5,8 @@ import pytest
 import tokenmill
 from tokenmill.config.yaml_values import load_yaml
 from tokenmill.errors import InputError
-from tokenmill.recipes.loading import find_recipe, list_recipes, load_edition, load_outline, load_recipe
+from tokenmill.recipes.loading import find_recipe, list_recipes, load_outline, load_recipe, recipe_of_values
 from tokenmill.run_folder.listing.locations import list_input
-from tokenmill.run_folder.record.fields import EDITION
 
 SKIP = "#heldout=skip"
 CORPUS_INPUTS = {"code", "crawl", "documents", "dump", "general", "good", "seeds", "sources", "text"}
@@ -31,8 +30,12 @@ def folder(tmp_path):
     return path
 
 
-def load_inputs(recipe, *overrides, edition=EDITION):
-    return load_edition(find_recipe(recipe), overrides, edition, need_inputs=False).inputs
+def load_for_begun_run(overrides, run):
+    return recipe_of_values(load_yaml(find_recipe("dedup")), overrides, begun_run=run)
+
+
+def load_inputs(recipe, *overrides):
+    return load_recipe(recipe, overrides, need_inputs=False).inputs
 
 
 def test_skipped_test_and_validation_files_are_logged_with_how_to_include_them(folder, caplog):
@@ -66,9 +69,11 @@ def test_glob_skips_the_test_split_unless_all_splits_are_asked_for(folder):
 def test_run_that_has_read_all_splits_of_a_glob_keeps_them(folder, monkeypatch):
     run = str(folder.parent / "run")
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("tokenmill.recipes.given_inputs.heldout_splits.has_change", lambda *_: False)
+        earlier_release.setattr(
+            "tokenmill.recipes.given_inputs.heldout_splits._list_corpus_inputs", lambda _: ()
+        )
         tokenmill.run("dedup", data=f"{folder}/*.csv", run_dir=run, executor="local")
-    recipe = load_edition(find_recipe("dedup"), [f"inputs.documents={folder}/*.csv"], EDITION, begun_run=run)
+    recipe = load_for_begun_run([f"inputs.documents={folder}/*.csv"], run)
     assert recipe.inputs["documents"] == (f"{folder}/*.csv",)
 
 
@@ -77,7 +82,7 @@ def test_test_files_in_a_folder_without_a_training_split_are_refused_for_a_new_r
     overrides = [f"inputs.documents={folder}"]
     with pytest.raises(InputError, match=r"test\.csv[\s\S]*#split=all"):
         load_inputs("dedup", *overrides)
-    assert load_edition(find_recipe("dedup"), overrides, EDITION, begun_run=str(folder / "run"))
+    assert load_for_begun_run(overrides, str(folder / "run"))
 
 
 def test_explicitly_listed_test_split_files_are_read_with_a_warning(folder, caplog):
@@ -94,11 +99,6 @@ def test_code_recipe_skips_test_split_files_but_not_repository_named_test(folder
         (tmp_path / "projects" / name / "setup.py").write_text("import setuptools")
     (text,) = load_inputs("code", f"inputs.code={tmp_path}/projects")["code"]
     assert len(list_input(text)) == 2
-
-
-def test_earlier_recipe_edition_does_not_skip_test_split_files(folder, caplog):
-    assert load_inputs("dedup", f"inputs.documents={folder}", edition=9)["documents"] == (str(folder),)
-    assert not caplog.text
 
 
 @pytest.mark.not_quick

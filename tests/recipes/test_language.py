@@ -23,7 +23,6 @@ from tokenmill.data.words import languages
 from tokenmill.errors import ConfigError, MissingExtraError
 from tokenmill.recipes.corpus import language as option
 from tokenmill.recipes.corpus.english_filters import refuse_english_filters
-from tokenmill.recipes.loading import find_recipe, load_edition
 from tokenmill.run_folder.jobs.workload import workload_of
 
 FINEWEB2_ORDER = ["gopher_repetition", "fineweb_quality", "gopher_quality"]
@@ -282,12 +281,6 @@ def test_only_languages_measured_below_default_threshold_get_their_own_threshold
 
 def test_page_language_threshold_is_lowered_in_proportion_to_measured_threshold():
     assert thresholds_of(load("web", "language=sw"), "page_language") == {"sw": 0.09}
-
-
-def test_earlier_recipe_edition_uses_no_per_language_thresholds():
-    recipe = load_edition(find_recipe("web"), ["language=sw"], 9, need_inputs=False)
-    jobs = {job.name: job for job in recipe.jobs}
-    assert thresholds_of(jobs) == thresholds_of(jobs, "page_language") == {}
 
 
 @pytest.mark.parametrize(

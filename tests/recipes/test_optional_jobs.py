@@ -27,9 +27,9 @@ def load_documents(flags, *overrides):
     return {job.name: job for job in recipe.jobs}
 
 
-def load_text(jobs, *overrides, edition=None):
+def load_text(jobs, *overrides):
     values = yaml_values.parse_yaml(f"name: own\ninputs: {{rows: null, exam: []}}\njobs:\n{jobs}", "own.yaml")
-    recipe = recipes.recipe_of_values(values, overrides, need_inputs=False, edition=edition)
+    recipe = recipes.recipe_of_values(values, overrides, need_inputs=False)
     return {job.name: job for job in recipe.jobs}
 
 
@@ -125,14 +125,6 @@ def test_job_with_extends_merges_its_keys_into_the_extended_job():
     assert jobs["index"].config["ngram_words"] == 12
     assert jobs["index"].config["max_items"] == 3
     assert jobs["index"].sharding.mode == "whole"
-
-
-def test_extends_resolves_to_job_from_the_recipe_edition_of_the_run():
-    text = "  pii: {extends: web.clean, inputs: {documents: rows}}"
-    versions = [
-        load_text(text, edition=edition)["pii"].config["blocks"][0]["version"] for edition in (3, None)
-    ]
-    assert versions[0] < versions[1]
 
 
 @pytest.mark.parametrize(

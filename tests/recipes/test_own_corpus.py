@@ -15,7 +15,6 @@ import tokenmill
 from tokenmill import recipes
 from tokenmill.cli import app
 from tokenmill.errors import ConfigError, TokenmillError
-from tokenmill.recipes.job_defaults import file_of_edition
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.tokens.shards import open_shards
 
@@ -491,16 +490,16 @@ def test_dedup_and_publish_keep_nan(tmp_path):
         assert repr(rows) == repr(table.to_pylist())
 
 
-def run_released_recipe(tmp_path, *words):
-    """Run ``documents`` as release 0.7 has it, whose gang saves no signatures."""
-    released = file_of_edition(recipes.find_recipe("documents"), 9)
+def run_without_signatures(tmp_path, *words):
+    """Run ``documents`` with a gang that saves no signatures."""
+    settings = ("--set", "jobs.clusters.config.save_signatures=false", "--set", "jobs.clusters.keep=[]")
     data = write_stories(tmp_path / "january.jsonl", "a b")
-    run_command("run", released, "--data", data, "-o", tmp_path / "january", *words)
+    run_command("run", "documents", *settings, "--data", data, "-o", tmp_path / "january", *words)
 
 
 @pytest.mark.not_quick
 def test_run_without_stored_minhash_signatures_can_serve_as_earlier_run(tmp_path):
-    run_released_recipe(tmp_path)
+    run_without_signatures(tmp_path)
     for name, earlier, stories in [("february", "january", "a c"), ("march", "february", "b c d")]:
         data = write_stories(tmp_path / f"{name}.jsonl", stories)
         run_command(
@@ -511,7 +510,7 @@ def test_run_without_stored_minhash_signatures_can_serve_as_earlier_run(tmp_path
 
 @pytest.mark.not_quick
 def test_earlier_run_without_signatures_is_refused_if_its_documents_were_deleted(tmp_path):
-    run_released_recipe(tmp_path, "--release")
+    run_without_signatures(tmp_path, "--release")
     data = write_stories(tmp_path / "february.jsonl", "a c")
     with pytest.raises(TokenmillError, match="released"):
         tokenmill.run("documents", tmp_path / "february", data=data, earlier=tmp_path / "january")

@@ -1,23 +1,21 @@
-"""The command that started a run gives the same jobs after tokenmill is upgraded."""
+"""A run keeps its jobs when tokenmill's recipes, defaults or installation change."""
 
+import json
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
 
 import tokenmill
 from tokenmill import recipes
-from tokenmill.compat.unrecorded import editions
-from tokenmill.config import yaml_values
+from tokenmill.api.saved_command import describe_command, load_for_run, save_command
 from tokenmill.errors import ConfigError
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.references.finder import HOME, use_input_home
-from tokenmill.recipes import loading, upgrades
-from tokenmill.recipes.job_defaults import file_of_edition
-from tokenmill.run_folder.graph import lay_out, write_run
-from tokenmill.run_folder.jobs.workload import workload_of
-from tokenmill.run_folder.record.fields import EDITION, RunChoices, RunRecord
-from tokenmill.run_folder.record.stored import read_record, record_choices, write_record
+from tokenmill.recipes import job_defaults
+from tokenmill.run_folder.graph import lay_out
+from tokenmill.run_folder.record.stored import read_record, record_choices
 
 NO_MODEL = "jobs.extract.config.blocks=[{kind: url, list_path: 'input:lists'}]"
 
@@ -33,59 +31,139 @@ def identities(recipe):
     return {name: node.identity for name, node in lay_out(recipe, str(Path("run").absolute())).items()}
 
 
-def begin(name, overrides, edition=1):
-    values = yaml_values.load_yaml(file_of_edition(recipes.find_recipe(name), edition))
-    recipe = recipes.recipe_of_values(values, overrides, edition=edition)
+def begin_as_run_recipe(recipe):
+    """Do what ``run_recipe`` does before its first launch."""
     run = str(Path("run").absolute())
-    write_run(recipe, run, lay_out(recipe, run))
+    prepare_run(recipe, run, lay_out(recipe, run), retry_failed=False, is_successor=False)
     return identities(recipe)
 
 
+def record(name, overrides):
+    """Do what ``run`` does before its first launch."""
+    begun = begin_as_run_recipe(load_for_run(name, overrides, "run"))
+    save_command("run", describe_command(name, overrides))
+    return begun
+
+
 def again(name, overrides, run="run"):
-    return identities(upgrades.load_for_run(name, overrides, run)[0])
+    return identities(load_for_run(name, overrides, run))
 
 
-@pytest.mark.parametrize("edition", [1, EDITION])
-@pytest.mark.parametrize("name", ["web", "copy.yaml"])
-def test_run_keeps_its_recipe_edition_when_a_downstream_job_is_changed(name, edition, command, caplog):
-    shutil.copy(file_of_edition(recipes.find_recipe("web"), 1), "copy.yaml")
-    begun = begin(name, command, edition)
-    assert again(name, command) == begun
-    assert ["another --run-dir" in text for text in caplog.messages] == ([True] if edition == 1 else [])
-    changed = again(name, [*command, "jobs.tokens.config.heldout_share=0.2"])
-    assert [job for job in changed if changed[job] != begun[job]] == ["tokens"]
-    assert (again(name, command, "other") == begun) == (edition == EDITION)
+@pytest.fixture
+def edit_dedup(command, tmp_path, monkeypatch):
+    """Install a copy of the shipped recipe ``dedup``, and return a function that edits that copy."""
+    home = tmp_path.resolve() / "installation"
+    file = home / "configs/recipes/dedup.yaml"
+    file.parent.mkdir(parents=True)
+    shutil.copy(recipes.find_recipe("dedup"), file)
+    for module in ("api.saved_command", "recipes.for_run"):
+        monkeypatch.setattr(f"tokenmill.{module}.HOME", home)
+    monkeypatch.setattr("tokenmill.api.saved_command.is_shipped", lambda url: url == str(file))
+    monkeypatch.chdir(home)  # a recipe in ./configs/recipes takes precedence
+    Path("in.jsonl").write_text('{"text": "The mill grinds the grain of the whole valley."}\n' * 2)
+
+    def edit(old, new):
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+
+    return edit
 
 
-def test_explicit_block_version_takes_effect_in_run_of_earlier_edition(command):
-    begun = begin("web", command)
-    changed = again("web", [*command, "jobs.clean.config.blocks.pii.version=2"])
-    assert changed["dedup"] == begun["dedup"]
-    assert changed["clean"] != begun["clean"]
+DOCUMENTS = ["inputs.documents=in.jsonl"]
 
 
-def test_override_may_name_job_that_exists_only_in_recipe_edition_of_the_run(command, monkeypatch):
-    earlier = file_of_edition(recipes.find_recipe("web"), 1)
-    Path("new.yaml").write_text(Path(earlier).read_text().replace("  statistics:", "  renamed:"))
-    for module in (loading, upgrades, editions):
-        monkeypatch.setattr(module, "file_of_edition", lambda url, edition: earlier if edition == 1 else url)
-    command.append("jobs.statistics.resources.cpus=1")
-    begun = begin("web", command)
-    assert again("new.yaml", command) == begun
-    with pytest.raises(ConfigError, match="unknown job"):
-        again("new.yaml", [*command, "jobs.typo.resources.cpus=1"])
+def load_configs(*overrides):
+    return {job.name: job.config for job in load_for_run("dedup", [*DOCUMENTS, *overrides], "run").jobs}
 
 
-@pytest.mark.parametrize("is_installation", [True, False])
-def test_run_keeps_url_lists_shipped_with_the_installation_that_started_it(is_installation, command):
-    shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
-    if is_installation:
-        Path("old/configs/recipes").mkdir()
-    begun = begin("web", [*command, "inputs.url_lists=old/configs/data/url_lists"])
-    assert (again("web", command) == begun) == is_installation
+def test_one_edit_changes_a_default_of_a_recipe_and_a_stored_run_keeps_its_finished_jobs(edit_dedup, caplog):
+    def run(folder):
+        tokenmill.run("dedup", folder, data="in.jsonl", executor="local")
+        return {path.parent.name: path.read_bytes() for path in Path(folder).glob("jobs/*/manifest.json")}
+
+    finished = run("run")
+    edit_dedup("hash_bits: 32", "hash_bits: 64")
+    for _ in range(2):  # the first command records the run again
+        assert run("run") == finished
+    assert "keeps the jobs and defaults that it started with" in caplog.text
+    assert len(finished) == 4
+    assert not run("new").keys() & finished.keys()
 
 
-@pytest.mark.parametrize(("name", "version"), [("web", 4), ("fineweb", None)])
+def test_command_changes_only_the_job_whose_option_the_user_changed(edit_dedup):
+    begun = record("dedup", DOCUMENTS)
+    edit_dedup("hash_bits: 32", "hash_bits: 64")
+    edit_dedup(
+        "jobs:\n", "jobs:\n  more: {entry: tokenmill.data.pipeline.run, inputs: {documents: documents}}\n"
+    )
+    changed = record("dedup", [*DOCUMENTS, "jobs.dedup.config.writer.level=4"])
+    assert [job for job in changed if changed[job] != begun.get(job)] == ["dedup"]
+    assert again("dedup", DOCUMENTS) == begun
+    with pytest.raises(ConfigError, match=r"(?s)no job or block 'more'.*tokenmill resume"):
+        load_configs("jobs.more.resources.cpus=2")
+
+
+def test_newly_typed_key_applies_with_its_copies_although_it_has_todays_default(edit_dedup):
+    edit_dedup("hash_bits: 32", "hash_bits: 64")
+    edit_dedup("level: 1", "level: '${jobs.signatures.config.ngram_words}'")
+    edit_dedup("hash_bits: 64", "hash_bits: 64, ngram_words: 5")
+    record("dedup", DOCUMENTS)
+    edit_dedup("hash_bits: 64, ngram_words: 5", "hash_bits: 32, ngram_words: 4")
+    assert load_configs()["signatures"].get("hash_bits", 64) == 64
+    assert load_configs("jobs.signatures.config.hash_bits=32")["signatures"]["hash_bits"] == 32
+    assert load_configs()["dedup"]["writer"]["level"] == 5
+    assert load_configs("jobs.signatures.config.ngram_words=4")["dedup"]["writer"]["level"] == 4
+
+
+@pytest.mark.parametrize("overrides", [[], ["jobs.dedup.resources.cpus=2"]])
+def test_command_is_refused_if_the_saved_one_no_longer_loads(overrides, edit_dedup):
+    record("dedup", [*DOCUMENTS, "jobs.dedup.resources.cpus=2"])
+    edit_dedup("  dedup:", "  filter:")
+    with pytest.raises(ConfigError, match=r"(?s)no longer loads.*tokenmill resume"):
+        load_configs(*overrides)
+
+
+def test_run_without_a_saved_command_is_refused_only_if_its_jobs_would_change(edit_dedup):
+    begun = record("dedup", DOCUMENTS)
+    Path("run/command.json").unlink()
+    edit_dedup("# Data:", "# Documents:")
+    assert again("dedup", DOCUMENTS) == begun
+    edit_dedup("hash_bits: 32", "hash_bits: 64")
+    with pytest.raises(ConfigError, match=r"(?s)no saved command.*tokenmill resume"):
+        load_configs()
+
+
+def test_run_keeps_a_default_of_the_code_that_a_later_commit_changes(command, monkeypatch):
+    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}}"
+    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
+    with monkeypatch.context() as earlier_commit:
+        earlier_commit.setattr("tokenmill.recipes.for_run._find_loaded_commit", lambda: "earlier")
+        level = job_defaults._JobDefault(lambda *_: True, {"level": 7}, section="writer")
+        earlier_commit.setattr(job_defaults, "_NEW_JOB_DEFAULTS", (level,))
+        begun = record("mine.yaml", [])
+    assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")
+
+
+def test_edited_default_of_a_custom_config_is_the_users_change(command, monkeypatch):
+    source = "import dataclasses\n@dataclasses.dataclass(frozen=True)\nclass Config:\n    size: int = {}\n"
+    monkeypatch.syspath_prepend(".")
+    Path("mine.yaml").write_text("name: mine\njobs: {own: {entry: sized_entry.run, sharding: {mode: whole}}}")
+    for size in (1, 22):
+        Path("sized_entry.py").write_text(source.format(size) + "def run(config: Config, task): pass\n")
+        monkeypatch.setattr("tokenmill.recipes.for_run._find_loaded_commit", lambda size=size: size)
+        record("mine.yaml", [])
+        del sys.modules["sized_entry"]
+        assert json.loads(Path("run/run.json").read_text())["recipe"]["jobs"][0]["config"] == {"size": size}
+
+
+def test_record_of_format_1_opens(command):
+    begun = record("web", command)
+    old = {"format": 1, "choices": {"edition": 6}, "earlier_jobs": {"a-1": {"former_defaults": "all"}}}
+    Path("run/run_record.json").write_text(json.dumps(old))
+    assert again("web", command) == begun
+
+
+@pytest.mark.parametrize(("name", "version"), [("web", 4), ("fineweb", 1)])
 def test_fineweb_recipe_keeps_original_pii_rules_while_web_uses_version_4(name, version):
     [clean] = [job for job in recipes.load_recipe(name, need_inputs=False).jobs if job.name == "clean"]
     assert [block.get("version") for block in clean.config["blocks"] if block["kind"] == "pii"] == [version]
@@ -103,92 +181,6 @@ def test_rerun_reuses_jobs_after_original_installation_is_deleted(command):
     assert len(list(Path("run/jobs").iterdir())) == 1
 
 
-def test_first_edition_of_chat_model_keeps_its_released_crawl_cost_estimate():
-    """The budget picks the share of a crawl from this cost, so a change would restart such runs."""
-    values = yaml_values.load_yaml(file_of_edition(recipes.find_recipe("chat-model"), 1))
-    job = values.mapping["jobs"]["clean"]
-    function, cls = yaml_values.load_entry(job["entry"])
-    assert workload_of(function, yaml_values.build(cls, job["config"], "clean")).seconds_per_gb == 172.803325
-
-
-@pytest.mark.parametrize("edition", [1, EDITION])
-def test_override_that_needs_newer_recipe_edition_is_refused_for_existing_run(edition, command):
-    begin("web", command, edition)
-    command.append("jobs.filter.config.blocks.4={kind: gopher_quality}")
-    command.append("inputs.robots_txt=none")
-    if edition == EDITION:
-        assert again("web", command) == again("web", command, "other")
-        return
-    with pytest.raises(ConfigError, match=r"(?s)earlier edition.*inputs\.robots_txt.*another --run-dir"):
-        again("web", command)
-
-
-def test_chat_model_run_of_earlier_edition_keeps_its_original_text_size_estimate(command):
-    Path("page.html").write_text("x" * 100_000)
-    overrides = [
-        "inputs.documents=page.html",
-        "inputs.conversations=in.jsonl",
-        NO_MODEL.replace("extract", "clean"),
-    ]
-    begun = begin("chat-model", overrides, 2)
-    assert again("chat-model", overrides) == begun != again("chat-model", overrides, "other")
-
-
-def record(name, overrides):
-    """Do what ``run`` does before its first launch."""
-    recipe = upgrades.load_for_run(name, overrides, "run")[0]
-    run = str(Path("run").absolute())
-    prepare_run(recipe, run, lay_out(recipe, run), retry_failed=False, is_successor=False)
-    return identities(recipe)
-
-
-def test_recipe_edition_is_inferred_once_and_only_from_command_with_original_inputs(
-    command, monkeypatch, caplog
-):
-    begun = begin("web", command)
-
-    # A command with other inputs does not record an edition.
-    shutil.copy("in.jsonl", "other.jsonl")
-    for _ in range(2):
-        record("web", [*command, "inputs.crawl=other.jsonl"])
-        assert read_record("run").choices is None
-
-    # The original command records edition 1.
-    assert record("web", command) == begun
-    assert read_record("run").choices.edition == 1
-
-    # From now on the edition comes from the record, so the code that guesses it is not needed.
-    monkeypatch.delattr(editions, "guess_choices")
-    monkeypatch.delattr("tokenmill.compat.unrecorded.jobs.guess_record")
-    caplog.clear()
-    assert again("web", command) == begun
-    assert "earlier edition" in caplog.text
-
-
-def test_dropped_override_is_not_mistaken_for_old_default_when_edition_is_recorded(command):
-    shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
-    Path("old/configs/recipes").mkdir()
-    shutil.copy(file_of_edition(recipes.find_recipe("web"), 1), "copy.yaml")
-    chosen = ["inputs.url_lists=old/configs/data/url_lists", "jobs.clean.config.blocks.pii.version=1"]
-    begun = record("copy.yaml", [*command, *chosen])
-    assert again("copy.yaml", command) == again("copy.yaml", command, "other") != begun
-
-
-def test_command_without_versioned_blocks_does_not_pin_the_recipe_edition(command):
-    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
-    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
-    begun = begin("mine.yaml", [])
-    record("mine.yaml", ["jobs.clean.config.blocks=[]"])
-    assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")
-
-
-def begin_as_run_recipe(recipe):
-    """Do what ``run_recipe`` does before its first launch."""
-    run = str(Path("run").absolute())
-    prepare_run(recipe, run, lay_out(recipe, run), retry_failed=False, is_successor=False)
-    return identities(recipe)
-
-
 def test_run_started_by_run_recipe_keeps_url_lists_of_its_installation(command):
     shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
     Path("old/configs/recipes").mkdir()
@@ -196,7 +188,6 @@ def test_run_started_by_run_recipe_keeps_url_lists_of_its_installation(command):
         begun = begin_as_run_recipe(recipes.load_recipe("web", command))
     assert record("web", command) == begun != again("web", command, "other")
     choices = read_record("run").choices
-    assert choices.edition == EDITION
     assert choices.shipped_inputs == {"url_lists": str(Path("old/configs/data/url_lists").absolute())}
 
 
@@ -208,36 +199,5 @@ def test_run_interrupted_before_writing_jobs_is_treated_as_a_new_run(command):
 def test_dropped_override_is_not_mistaken_for_old_default_in_run_started_by_run_recipe(command):
     job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
     Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
-    begun = begin_as_run_recipe(recipes.load_recipe("mine.yaml", ["jobs.clean.config.blocks.pii.version=1"]))
+    begun = begin_as_run_recipe(recipes.load_recipe("mine.yaml", ["jobs.clean.config.writer.level=7"]))
     assert record("mine.yaml", []) == again("mine.yaml", [], "other") != begun
-    assert read_record("run").choices.edition == EDITION
-
-
-def test_repeated_run_without_recorded_edition_keeps_the_edition_of_its_jobs(command):
-    job = "{entry: tokenmill.data.pipeline.run, inputs: {documents: texts}, config: {blocks: [{kind: pii}]}}"
-    Path("mine.yaml").write_text(f"name: mine\ninputs: {{texts: in.jsonl}}\njobs: {{clean: {job}}}")
-    begun = begin("mine.yaml", [])
-    write_record(str(Path("run").absolute()), RunRecord(repeats="/original", choices=None))
-    assert again("mine.yaml", []) == begun != again("mine.yaml", [], "other")
-
-
-@pytest.mark.parametrize("edition", range(1, EDITION))
-@pytest.mark.parametrize("name", ["web", "own-model", "chat-model"])
-def test_run_with_recorded_earlier_recipe_edition_keeps_its_jobs(name, edition, command):
-    if name != "web":
-        command = ["inputs.documents=in.jsonl", "jobs.clean.config.blocks.language={kind: ftfy}"]
-    if name == "chat-model":
-        command += ["inputs.conversations=in.jsonl"]
-    begun = begin(name, command, edition)
-    write_record(str(Path("run").absolute()), RunRecord(choices=RunChoices(edition=edition)))
-    assert again(name, command) == begun
-
-
-@pytest.mark.parametrize("has_record", [False, True])
-def test_run_of_recipe_edition_3_keeps_its_jobs_when_edition_was_not_recorded(has_record, command):
-    if has_record:
-        url = recipes.find_recipe("web")
-        begun = begin_as_run_recipe(loading.load_edition(url, command, 3))
-    else:
-        begun = begin("web", command, 3)
-    assert record("web", command) == begun

@@ -11,11 +11,10 @@ import pytest
 from training_programs import task_for
 
 from tokenmill import recipes, storage
-from tokenmill.compat.unrecorded.choices import keep_begun_trainings
+from tokenmill.api.saved_command import load_for_run
 from tokenmill.config import values, yaml_values
 from tokenmill.errors import ConfigError
 from tokenmill.recipes import benchmark_names
-from tokenmill.recipes.for_run import load_for_run
 from tokenmill.run_folder.files.checkpoint_index import index_digest, step_folder
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.job import Resources
@@ -247,16 +246,15 @@ def test_explicit_default_restarts_started_training_only_if_it_changes_the_confi
     run_url = str(tmp_path / "run")
     begun = recipes.recipe_of_values(file)
     written = recipes.recipe_of_values(file, [f"jobs.train.config.{override}"])
-    assert keep_begun_trainings(written, run_url) == written != begun
+    assert written != begun
     write_run(begun, run_url, lay_out(begun, run_url))
-    assert keep_begun_trainings(written, run_url) == (begun if is_kept else written)
     (tmp_path / "mine.yaml").write_text(SIZED.format(folder=tmp_path))
     path = str(tmp_path / "mine.yaml")
-    for _ in ("guessed", "recorded"):
-        assert load_for_run(path, [f"jobs.train.config.{override}"], run_url)[0] == (
+    for _ in ("derived", "recorded"):
+        assert load_for_run(path, [f"jobs.train.config.{override}"], run_url) == (
             begun if is_kept else written
         )
-        record_choices(run_url, load_for_run(path, [], run_url)[0].choices)
+        record_choices(run_url, load_for_run(path, [], run_url).choices)
 
 
 def test_explicit_default_does_not_restart_training_started_by_run_recipe(size_file, tmp_path):
@@ -267,7 +265,7 @@ def test_explicit_default_does_not_restart_training_started_by_run_recipe(size_f
     begun = recipes.load_recipe(path)
     record_choices(run_url, begun.choices)
     write_run(begun, run_url, lay_out(begun, run_url))
-    assert load_for_run(path, ["jobs.train.config.parallel.tp=1"], run_url)[0] == begun
+    assert load_for_run(path, ["jobs.train.config.parallel.tp=1"], run_url) == begun
 
 
 @pytest.mark.parametrize("was_sized", [False, True])

@@ -54,7 +54,7 @@ from tokenmill.cli.serve_job import arguments_of
 from tokenmill.inference import resolving
 from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.trained_prompt import read_model_defaults
-from tokenmill.recipes.loading import find_recipe, load_edition
+from tokenmill.recipes.loading import load_recipe
 
 pytestmark = pytest.mark.not_quick
 SHORT = ("--max-new-tokens", 1)
@@ -257,15 +257,10 @@ def test_inherited_prompt_column_does_not_turn_plain_text_rows_into_prompts(tmp_
     ],
 )
 def test_example_jobs_get_expected_earlier_stage_input_in_each_recipe(recipe, overrides, expected):
-    jobs = load_edition(find_recipe(recipe), overrides, 10, need_inputs=False).jobs
+    jobs = load_recipe(recipe, overrides, need_inputs=False).jobs
     assert {
         job.name: job.inputs["earlier_stage"] for job in jobs if "earlier_stage" in job.inputs
     } == expected
-
-
-def test_dpo_recipe_of_earlier_edition_has_no_earlier_stage_input():
-    jobs = load_edition(find_recipe("dpo"), [], 9, need_inputs=False).jobs
-    assert not any("earlier_stage" in job.inputs for job in jobs)
 
 
 def test_evaluate_refuses_trained_prompt_flag_for_remote_endpoint(tmp_path):
@@ -277,11 +272,11 @@ def test_evaluate_refuses_trained_prompt_flag_for_remote_endpoint(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("edition", "values", "expected"),
-    [(5, "{}", False), (6, "{}", True), (6, "{system: ''}", False), (6, "{trained_prompt: false}", False)],
+    ("values", "expected"),
+    [("{}", True), ("{system: ''}", False), ("{trained_prompt: false}", False)],
 )
-def test_batch_recipe_applies_training_prompt_by_default_only_in_new_edition(edition, values, expected):
-    recipe = load_edition(find_recipe("batch"), [f"jobs.answer.config+={values}"], edition, need_inputs=False)
+def test_batch_recipe_applies_training_prompt_by_default(values, expected):
+    recipe = load_recipe("batch", [f"jobs.answer.config+={values}"], need_inputs=False)
     assert recipe.jobs[-1].config.get("trained_prompt", False) == expected
 
 

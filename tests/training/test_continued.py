@@ -15,7 +15,6 @@ from typer.testing import CliRunner
 
 from tokenmill import recipes
 from tokenmill.cli import app
-from tokenmill.compat.unrecorded.choices import keep_begun_trainings
 from tokenmill.config.values import build, plain
 from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
@@ -168,7 +167,7 @@ def test_started_job_is_kept_only_if_its_model_already_has_the_explicit_default(
     write_import(folder / "progress/step-000002", begun_with)
     (folder / "job.yaml").write_text("{}")
     now = recipes.load_recipe(write_recipe(tmp_path, given, model=SIZES | {"rope_theta": 10_000.0}))
-    kept = keep_begun_trainings(now, str(tmp_path / "run"))
+    kept = keep_trainings(now, {folder.name: ()}, str(tmp_path / "run"))
     assert kept.jobs[0].config == (earlier if is_kept else now).jobs[0].config
 
 
