@@ -95,7 +95,7 @@ class NgramIndexConfig:
     This is for a corpus whose languages are not known in advance.
     """
     encoding: str = added("")
-    """Encoding of evaluation sets that are not Unicode, such as ``cp1252``."""
+    """Encoding of evaluation sets that are not UTF-8, such as ``cp1252``."""
     sheet: str = added("")
     """Sheet to read from an Excel workbook. If empty, the only visible sheet with values is read."""
 

@@ -70,7 +70,7 @@ class BenchmarksConfig:
     The columns that the models were fine-tuned on are added, if the files have them.
     """
     encoding: str = added("")
-    """Encoding of files of conversations that are not Unicode, such as ``cp1252``."""
+    """Encoding of files of conversations that are not UTF-8, such as ``cp1252``."""
     sheet: str = added("")
     """The sheet to read from a workbook of conversations. Empty: the only visible sheet that has values."""
     max_refused_share: float | None = added(None)

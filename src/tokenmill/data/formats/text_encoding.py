@@ -1,4 +1,4 @@
-"""Convert text files to UTF-8 with LF, and tell stray bytes from another encoding.
+"""Convert text files to UTF-8 with LF, and distinguish stray bytes from another encoding.
 
 The line readers use this module. A file is in the encoding of its byte order mark. Without a mark it is
 UTF-8, or else in ``reader.encoding``. No encoding is guessed: a file that is none of these is refused.
@@ -62,7 +62,7 @@ class OtherEncodingError(FormatError):
 
 @dataclass(kw_only=True)
 class ByteCounts:
-    """How well some bytes fit UTF-8."""
+    """Counts of the valid and invalid UTF-8 sequences in some bytes."""
 
     num_invalid: int = 0
     """The number of invalid byte sequences."""

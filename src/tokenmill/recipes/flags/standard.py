@@ -370,7 +370,7 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "encoding": StandardOption(
         "NAME",
-        "Encoding of files that are not Unicode, such as cp1252.",
+        "Encoding of files that are not UTF-8, such as cp1252.",
         "examples:reader.encoding reader:reader.encoding",
         is_for_all=True,
     ),
