@@ -3,7 +3,7 @@
 Planning uses this module to report mistakes, such as a tokenizer that does not fit a model, before a run is
 submitted. An input's *origin* is either existing files or the job that will produce it. For files, the
 model's description is read. For a job, the model is derived from the job's options and, recursively, from its
-own inputs.
+own inputs. ``predict_model`` does this for the checks and for the memory estimates alike.
 """
 
 import contextlib
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.config.values import build, plain
 from tokenmill.errors import ConfigError, FixScope, TokenmillError
 from tokenmill.executors.planning.estimate import EstimateRequest, Findings, InputOrigin
@@ -25,6 +26,9 @@ from tokenmill.tokens.new_tokens import ADD_TOKENS_FIX
 from tokenmill.tokens.origins import Vocabulary, check_same, new_tokens_of, shards_at, tokenizer_at
 
 _TUNING_ROLES = ("sft", "dpo", "reinforcement")
+
+CompleteTraining = Callable[[InputOrigin], InputOrigin | None]
+"""Returns a pretraining job with the options that its sizing job will choose, or None if they are unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,22 +64,47 @@ def model_at(origin: InputOrigin | None) -> KnownModel | None:
     If the input has several checkpoints, the first one is described.
     """
     with contextlib.suppress(TokenmillError):  # the job that reads a damaged model reports it in full
-        return _find_model(origin) if origin else None
+        return predict_model(origin)
     return None
 
 
-def _find_model(origin: InputOrigin, implementation: str = "auto") -> KnownModel | None:
-    """Describe the model in an input's files, or predict it from the role of the job that makes it."""
+def predict_model(
+    origin: InputOrigin | None, *, estimate: CompleteTraining | None = None, implementation: str = "auto"
+) -> KnownModel | None:
+    """Describe the model in an input's files, or predict it from the role of the job that makes it.
+
+    For example, in ``import ─▶ new_tokens ─▶ sft``, the model of ``sft`` has the sizes in the imported
+    ``config.json``, the larger vocabulary of ``new_tokens``, and the tokenizer of ``sft``.
+
+    Args:
+        origin: the input.
+        estimate: without it, the result has only facts, on which a check may refuse a recipe. With it, the
+            gaps are filled, because a memory estimate needs all sizes. An external model is opened, which may
+            import torch. A preset keeps its vocabulary if the tokenizer is unknown. A job that does not
+            declare where its model comes from keeps the sizes of its ``checkpoint``.
+        implementation: the option of the job that imports the model.
+
+    Raises:
+        InputError: a file of the model is missing.
+        FormatError: the model is damaged. With ``estimate``, also if it is of an unknown family.
+    """
+    if origin is None:
+        return None
     files = tuple(origin.files().items())
     stored = _read_files(files, origin.files, implementation) if files else None
-    if stored:
-        return stored
+    if stored and estimate:
+        return replace(stored, sizes=_read_all_sizes(dict(files), implementation) or stored.sizes)
+    return stored or _predict_output(origin, estimate)
 
+
+def _predict_output(origin: InputOrigin, estimate: CompleteTraining | None) -> KnownModel | None:
+    """Predict the model that a job will write, from its role, its options and its own inputs."""
     # An import, or a job with an adapter, has the architecture of its source.
     has_adapter = "adapter" in origin.inputs
-    source = origin.inputs.get(origin.model_from)
+    source = find_model_source(origin) if estimate else origin.inputs.get(origin.model_from)
     if source and (has_adapter or origin.role.name == "import"):
-        model = _find_model(source, origin.option("implementation", "auto"))
+        implementation = origin.option("implementation", "auto")
+        model = predict_model(source, estimate=estimate, implementation=implementation)
         if model and has_adapter:  # the adapter may bring its own tokenizer, and merged matrices are float32
             model = KnownModel(
                 where=model.where,
@@ -85,12 +114,24 @@ def _find_model(origin: InputOrigin, implementation: str = "auto") -> KnownModel
             )
         return model
     if origin.role.name == "pretraining":
-        trained = _predict_trained(origin)
+        training = estimate(origin) if estimate else origin
+        if training is None:
+            return None
+        trained = _predict_trained(training, estimate)
         return replace(trained, num_mtp_layers=trained.sizes.get("num_mtp_layers") or trained.num_mtp_layers)
 
     # Any other job passes its source's model on, with the changes that its role makes.
-    model = model_at(source)
+    model = predict_model(source, estimate=estimate)
     return None if model is None else _predict_derived(origin, model)
+
+
+def find_model_source(origin: InputOrigin) -> InputOrigin | None:
+    """Return the input from which a job is assumed to take the model that it outputs.
+
+    For a job that declares none, it is ``checkpoint``. That is enough for an estimate, since the job that
+    reads the model chooses its options again when it starts.
+    """
+    return origin.inputs.get(origin.model_from or "checkpoint")
 
 
 def _predict_derived(origin: InputOrigin, model: KnownModel) -> KnownModel:
@@ -123,12 +164,12 @@ def _predict_derived(origin: InputOrigin, model: KnownModel) -> KnownModel:
     if role == "new_tokens":
         sizes = dict(model.sizes)
         if "vocab_size" in sizes:
-            sizes["vocab_size"] = grown_vocab_size(origin, sizes["vocab_size"])
+            sizes["vocab_size"] = _grown_vocab_size(origin, sizes["vocab_size"])
         return replace(model, sizes=sizes, tokenizer=tokenizer_at(origin), has_new_tokens=True)
     return model
 
 
-def grown_vocab_size(origin: InputOrigin, vocab_size: int) -> int:
+def _grown_vocab_size(origin: InputOrigin, vocab_size: int) -> int:
     """Return a model's ``vocab_size`` after a job that adds tokens.
 
     If the tokenizer is unknown, the result is an upper bound.
@@ -192,6 +233,32 @@ def _read_files(
     )
 
 
+def _read_all_sizes(files: Mapping[str, str], implementation: str) -> dict[str, Any]:
+    """Return the whole config of an external model, as its import will find it.
+
+    The result is empty for a checkpoint, whose description is complete, and for a remote GGUF file, which
+    would be downloaded whole.
+    """
+    # Deferred for the same reason as in ``_read_files``.
+    from tokenmill.models.huggingface.variants import has_text_part
+    from tokenmill.models.stored import find_model, read_any_config, read_hf_config
+
+    stored = find_model(files)
+    if stored is None or stored.kind == "checkpoint":
+        return {}
+    if stored.kind == "huggingface":
+        content = read_hf_config(stored.url)
+        if stored.is_external and not has_text_part(content):
+            return dict(plain(read_any_config(content, stored.url, implementation)[0]))
+        # Here the names of the weights can decide whether the embeddings are tied.
+        from tokenmill.models.huggingface.convert import HfModel  # it imports torch
+
+        return dict(plain(HfModel(stored.folder_url, implementation).config))
+    from tokenmill.models.gguf.reader import GgufModel  # it imports torch
+
+    return dict(plain(GgufModel(stored.url).config)) if storage.is_local(stored.url) else {}
+
+
 def token_inputs(options: Mapping[str, Any]) -> list[str]:
     """Return the names of the inputs that a pretraining job may train on.
 
@@ -203,7 +270,7 @@ def token_inputs(options: Mapping[str, Any]) -> list[str]:
     return list(dict.fromkeys(name for source in sources for name in (source.partition("/")[0], source)))
 
 
-def _predict_trained(origin: InputOrigin) -> KnownModel:
+def _predict_trained(origin: InputOrigin, estimate: CompleteTraining | None) -> KnownModel:
     """Predict the model that a pretraining job will write, from the standard options that it has."""
     where = f"job {origin.job}"
     sources = [origin.inputs.get(name) for name in token_inputs(origin.options)]
@@ -214,7 +281,9 @@ def _predict_trained(origin: InputOrigin) -> KnownModel:
     # Only the built-in trainer's config has ``start``. A custom trainer may use a checkpoint in another way.
     starts_from_checkpoint = "checkpoint" in origin.inputs and "start" in origin.options
     if starts_from_checkpoint:
-        base = model_at(origin.inputs["checkpoint"]) or KnownModel(where="")
+        start = origin.inputs["checkpoint"]
+        base = predict_model(start, estimate=estimate) if estimate else model_at(start)
+        base = base or KnownModel(where="")
         sizes = plain(continued_model(base.config, base.seq_len, origin.options)) if base.config else {}
         context_len = max(seq_len, base.seq_len) if base.seq_len else 0
         return KnownModel(
@@ -225,9 +294,10 @@ def _predict_trained(origin: InputOrigin) -> KnownModel:
             num_mtp_layers=base.num_mtp_layers,
         )
 
-    model = KnownModel(
-        where=where, sizes=_predict_sizes(origin, tokenizer), tokenizer=tokenizer, seq_len=seq_len
-    )
+    sizes = _predict_sizes(origin, tokenizer)
+    if estimate and sizes and "vocab_size" not in sizes:
+        sizes["vocab_size"] = PRESETS[origin.option("preset", "")].vocab_size
+    model = KnownModel(where=where, sizes=sizes, tokenizer=tokenizer, seq_len=seq_len)
     if not origin.options.get("model_changes") and origin.options.get("mtp_depth") is None:
         return model
     # The changes can be applied only to a complete config. Without one, no size is certain.
