@@ -1,6 +1,7 @@
 """Inference: log-likelihood scoring and text generation.
 
     resolving        turns a model name into a ResolvedModel
+    named_weights    decides which weights RUN, RUN:JOB or RUN@STEP means, for commands and recipes
     trained_prompt   the system prompt and template options that a model was fine-tuned with
     loading          checkpoint, HF folder or GGUF ─▶ stored_weights ─▶ engine, with memory_check and configs
     unfinished_runs  the error for a training run that has no checkpoint to load yet

@@ -6,7 +6,8 @@
 
 Commands and the Python API resolve a name once, so that their messages and all their ranks refer to the same
 weights, even while a training job writes newer ones. A *port* is a named output of a job, such as
-``checkpoint``, ``adapter`` or ``tokenizer``.
+``checkpoint``, ``adapter`` or ``tokenizer``. Which weights a run's name means is decided in
+``named_weights``, which recipes use too.
 
 The module can be imported without torch. Weights are read only if a LoRA checkpoint has to be merged.
 """
@@ -14,7 +15,7 @@ The module can be imported without torch. Weights are read only if a LoRA checkp
 import functools
 import re
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from tokenmill import storage
@@ -22,28 +23,21 @@ from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.executors.references.adapter_names import TUNING_NAME, is_adapter, read_base
 from tokenmill.executors.references.checkpoint_names import (
     StepName,
-    find_kept,
-    find_named_adapter,
-    find_named_step,
-    is_whole_model,
-    list_unfinished,
     name_exactly,
-    parse_step_name,
 )
 from tokenmill.executors.references.model_names import describe_commit, hub_name, open_hub_model, path_or_hub
 from tokenmill.executors.references.other_runs import results_of
 from tokenmill.executors.references.run_results import (
     ends_in_imported_tokenizer,
-    find_model_jobs,
-    locate_lone_adapter,
 )
 from tokenmill.executors.references.weights_origin import WeightsOrigin, find_origin, refuse_adapter
+from tokenmill.inference.named_weights import OutputName, parse_weights_name, resolve_weights
 from tokenmill.models.by_name import fetch_model
 from tokenmill.models.stored import StoredModel, find_model, load_own_tokenizer
 from tokenmill.models.tuning import Tuning
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME, State, read_index, state_of
-from tokenmill.run_folder.files.paths import is_job, is_run, parse_job_path, parse_result_name
-from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded
+from tokenmill.run_folder.files.paths import is_job, is_run
+from tokenmill.run_folder.history import SavedStep, is_superseded
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import find_writer
@@ -251,16 +245,13 @@ def _resolve(place: str, port: str, *, is_dry_run: bool = False) -> ResolvedMode
     """Resolve a name to the folder or file of the output ``port``, and check the options after ``#``."""
     location, options = split_options(place)
     implementation = options.implementation or "auto"
-    result_name = parse_result_name(location)
-    if step_name := parse_step_name(location):
-        model = _find_step(step_name, port, location)
-    elif result_name and is_run(result_name.run_url) and (result_name.port or not storage.exists(location)):
-        model = _find_in_run(result_name.run_url, result_name.port or port, location, result_name.job)
+    if name := parse_weights_name(location):
+        model = _find_in_run(name, port, location)
     else:
         url = _fetch(location, port, implementation, is_dry_run=is_dry_run)
         model = ResolvedModel(place=location, url=url)
-        if RUN_JSON in model.files:
-            model = _find_in_run(location, port, location)
+        if RUN_JSON in model.files:  # a run in a store where only a listing shows it
+            model = _find_in_run(OutputName(run=location), port, location)
     model = _without_replaced_run(model)
     # The only option that a model name takes is #implementation, and a checkpoint or GGUF file takes none.
     is_implementation_valid = (
@@ -289,22 +280,6 @@ def _fetch(place: str, port: str, implementation: str, *, is_dry_run: bool) -> s
         return open_hub_model(found).download(has_weights=port == "adapter")
     found = fetch_model(found, place, is_dry_run=is_dry_run, implementation=implementation)
     return found if "://" in found else storage.absolute(found)
-
-
-def _find_step(name: StepName, port: str, place: str) -> ResolvedModel:
-    """Resolve a name such as ``RUN@STEP`` or ``RUN@best``."""
-    if port == "adapter":
-        url = find_named_adapter(name, place)
-        writer = parse_job_path(url)
-        assert writer is not None, "the adapter of a step is in a training job's folder"
-        return ResolvedModel(place=place, url=url, run=writer.run_url, job=writer.job)
-    saved = find_named_step(name, place)
-    url = saved.url
-    if port == "checkpoint" and not is_whole_model(saved):
-        from tokenmill.inference.merged_checkpoints import require_model  # deferred: it imports torch
-
-        url = require_model(saved, place)
-    return ResolvedModel(place=place, url=url, run=saved.folder.run_url, job=saved.folder.job.name)
 
 
 def _without_replaced_run(model: ResolvedModel) -> ResolvedModel:
@@ -344,69 +319,24 @@ def _with_base_weights(model: ResolvedModel) -> ResolvedModel:
     return replace(model, url=require_model(saved, model.place))
 
 
-def _find_in_run(run: str, port: str, place: str, job: str = "") -> ResolvedModel:
-    """Find the output ``port`` of the last complete job in a run that has one.
+def _find_in_run(name: StepName | OutputName, port: str, place: str) -> ResolvedModel:
+    """Return the output ``port`` that the name of a run means, or explain why the run has none."""
+    if isinstance(name, OutputName) and port == "tokenizer" and not name.job:
+        name = OutputName(run=find_run_with_tokenizer(name.run))
+    weights = resolve_weights(name, (port,), place)
+    if isinstance(name, OutputName):
+        port = name.port or port
+        if port == "checkpoint" and weights.job and weights.skipped_training:
+            from tokenmill.inference.unfinished_runs import refuse_untrained
 
-    For a model or an adapter, the newest checkpoint of an unfinished training job that comes after that job
-    is preferred.
-    """
-    if port == "tokenizer" and not job:
-        run = find_run_with_tokenizer(run)
-    run_url = storage.absolute(run)
-    model = ResolvedModel(place=place, url="", run=run)
-    folders = select_folders(run_url, job)
-    model_jobs = list(find_model_jobs(folders, (port, "adapter"))) if port == "checkpoint" else []
-    # Each complete job that has the output replaces the match of the jobs before it.
-    for name, folder in folders.items():
-        outputs: Sequence[Mapping[str, str]] = (folder.manifest() or {}).get("outputs", ())
-        port_files = sorted(
-            (item["name"], item["path"]) for item in outputs if item["name"].startswith(f"{port}/")
-        )
-        if port_files:
-            _, last_path = port_files[-1]
-            url = folder.at(last_path.rpartition("/")[0])
-            model = replace(model, url=url, job=name, result=f"{run}:{name}.{port}")
-        # Stop at the last job that makes a model. If that job wrote only an adapter, use the adapter, unless
-        # the user named the port explicitly.
-        if name in model_jobs[-1:]:
-            adapter = locate_lone_adapter(folder)
-            if adapter and not place.endswith(f":{job}.{port}"):
-                model = replace(model, url=adapter, job=name, result=f"{run}:{name}.adapter")
-            break
-    if port in ("checkpoint", "adapter"):
-        job_names = list(folders)
-        later_jobs = job_names[job_names.index(model.job) + 1 :] if model.job else job_names
-        unfinished = [folder for folder in list_unfinished(run, job) if folder.job.name in later_jobs]
-        if unfinished:
-            model = _find_newest(model, unfinished, port)
-    if not job:
-        refuse_swept(run_url, model.job, port)
-    if not model.url:
-        _refuse_missing(run, port, place, job)
-    return model
-
-
-def _find_newest(last: ResolvedModel, trainings: Sequence[JobFolder], port: str) -> ResolvedModel:
-    """Return the newest checkpoint of the first job in ``trainings`` that has a usable one.
-
-    Returns ``last``, the run's last complete result, if no job has one.
-    """
-    # Deferred: merged_checkpoints imports torch.
-    from tokenmill.inference.merged_checkpoints import has_adapter, locate_model
-    from tokenmill.inference.unfinished_runs import refuse_untrained
-
-    for folder in trainings:
-        kept_steps = find_kept(folder, only_newest=True)
-        if port == "adapter":
-            newest = TrainingHistory(folder).newest
-            url = newest.url if newest and has_adapter(newest.url) else ""
-        else:
-            url = locate_model(kept_steps[0]) if kept_steps else ""
-        if url:
-            return replace(last, url=url, job=folder.job.name, result="")
-    if port == "checkpoint" and last.job:
-        refuse_untrained(last.run, last.place, last.job, trainings[-1])
-    return last
+            refuse_untrained(name.run, place, weights.job, weights.skipped_training)
+        if not name.job:
+            refuse_swept(storage.absolute(name.run), weights.job, port)
+        if not weights.url:
+            _refuse_missing(name.run, port, place, name.job)
+    return ResolvedModel(
+        place=place, url=weights.url, run=weights.run, job=weights.job, result=weights.result
+    )
 
 
 def _refuse_missing(run: str, port: str, place: str, job: str) -> None:
@@ -479,7 +409,7 @@ def _tokenizer_of_training(url: str, place: str) -> Tokenizer:
         if inherited:
             return _tokenizer_at(folder_of(inherited, "tokenizer"))
         if has_tokenizer(find_run_with_tokenizer(run)):
-            return _tokenizer_at(_find_in_run(run, "tokenizer", place).url)
+            return _tokenizer_at(_find_in_run(OutputName(run=run), "tokenizer", place).url)
     raise InputError(
         "cannot load a checkpoint without its tokenizer",
         where=place,

@@ -16,10 +16,11 @@ from resumed_runs import write_inputs, write_recipe
 import tokenmill
 from tokenmill.errors import IdentityError, InputError
 from tokenmill.executors.references.checkpoint_names import expand_all
+from tokenmill.executors.references.run_results import open_result
 from tokenmill.inference.resolving import resolve_model
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.recipes import load_recipe
-from tokenmill.run_folder.history import TrainingHistory, is_superseded
+from tokenmill.run_folder.history import TrainingHistory, is_superseded, locate_output
 from tokenmill.run_folder.reading import read_run
 
 VALIDATED = {"num_steps": 8, "heldout_every_steps": 1, "checkpoint_every_steps": 8}
@@ -57,6 +58,32 @@ def open_weights(name):
 def find_lowest_loss(run):
     losses = {row["step"]: row.get("usual_heldout_loss", row.get("heldout_loss")) for row in run.metrics()}
     return min((step for step, loss in losses.items() if loss is not None), key=losses.get)
+
+
+def locate_in_recipe(recipe, data, name):
+    """Return the folder of the last model that a recipe reads if it is given this name."""
+    inputs = load_recipe(recipe, [f"inputs.model={name}", f"inputs.{data}"]).inputs
+    text = inputs["checkpoints" if recipe == "evaluate" else "model"][-1]
+    result = open_result(text)
+    return locate_output(*result) if result else text
+
+
+@pytest.mark.parametrize("has_only_adapter", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_commands_and_recipes_resolve_each_kind_of_name_to_the_same_weights(has_only_adapter):
+    options = {"lora": LORA | {"merge": False}} if has_only_adapter else {}
+    options |= {"num_steps": 4, "heldout_every_steps": 2, "keep_checkpoints_every_steps": 2}
+    command(f"run {write_recipe(Path.cwd(), 'sft', **options)} -o run --stop-at-step 2")
+    assert locate_in_recipe("evaluate", "items=items.jsonl", "run") == resolve_model("run").url
+    assert open_weights("run").state.step == 2
+
+    command("resume run")
+    final = resolve_model("run")
+    assert final.is_adapter == has_only_adapter
+    final_names = ["run", "run/", "run:train", final.result, final.exact_name, final.url]
+    urls = {name: resolve_model(name).url for name in [*final_names, "run@2", "run:train@2", "run@best"]}
+    assert {name: locate_in_recipe("sft", "conversations=rows.jsonl", name) for name in urls} == urls
+    assert {urls[name] for name in final_names} == {final.url}
+    assert open_weights("run@2").state.step == 2
 
 
 @pytest.mark.parametrize("kind", ["sft", pytest.param("lora", marks=pytest.mark.slow)])

@@ -56,7 +56,7 @@ def open_result(text: str) -> tuple[JobFolder, str] | None:
     return (folder, named.port) if folder else None
 
 
-def find_weights(run: str, ports: Sequence[str], where: str) -> str:
+def name_final_weights(run: str, ports: Sequence[str], where: str) -> str:
     """Return ``RUN:job.port`` of a run's last weights, or "" if the run has none.
 
     The port is the first of ``ports`` that the job has. If a full model is wanted and the last training job
@@ -141,7 +141,7 @@ def find_tokenizer_of_run(run: str, where: str) -> str:
     """
     folders = folders_of(run)
     with contextlib.suppress(InputError):  # several models may still share one tokenizer
-        if tokenizer := find_tokenizer(find_weights(run, ("checkpoint",), where)):
+        if tokenizer := find_tokenizer(name_final_weights(run, ("checkpoint",), where)):
             return tokenizer
     made = _choose_last(run, _find_writers(folders, ("tokenizer",), "tokenizer"), "tokenizers", where)
     return made or find_tokenizer(f"{run}:{list(folders)[-1]}")

@@ -1,8 +1,8 @@
 """Resolve a run folder or ``RUN@STEP`` that is given where a recipe reads a model or a tokenizer.
 
 ``recipes.stages`` runs this pass. A run has many outputs, so the job input that reads it decides which
-output is meant. ``references.run_results`` chooses the run's result, and ``references.checkpoint_names`` its
-checkpoints.
+output is meant. ``inference.named_weights`` chooses the weights, as it does for commands. This module
+spells them as an input, and refuses a checkpoint that nobody has chosen.
 """
 
 import shlex
@@ -15,32 +15,33 @@ from tokenmill.executors.references.checkpoint_names import (
     StepName,
     find_all,
     find_kept,
-    find_named_adapter,
     find_named_step,
-    is_whole_model,
-    list_unfinished,
     parse_step_name,
 )
-from tokenmill.executors.references.other_runs import results_of
 from tokenmill.executors.references.run_results import (
     find_tokenizer,
     find_tokenizer_of_run,
-    find_weights,
     is_run_folder,
     locate_lone_adapter,
     open_result,
+)
+from tokenmill.inference.named_weights import (
+    NamedWeights,
+    locate_whole_model,
+    parse_weights_name,
+    resolve_weights,
 )
 from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.merges import find_merged_inputs
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.events import warn_once
-from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.history import SavedStep, TrainingHistory, is_superseded
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.jobs.ports import RESUME_INPUT, TOKENIZER_INPUTS
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.lineage import is_training, list_ancestors
+from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import refuse_swept, select_folders
 from tokenmill.tokens.special import TOKENIZER_NAME
 
@@ -100,63 +101,60 @@ def _find_models(text: str, ports: Sequence[str], where: str, draft: RecipeDraft
 
     The list is empty if the text names no run, or needs no change.
     """
-    if step_name := parse_step_name(text):
-        return _locate_steps(step_name, ports, where)
-    if is_run_folder(text):
-        result = find_weights(text, ports, where)
-        adapter = _locate_adapter_as_model(result, ports)
-        checkpoints = _find_checkpoints(text, "" if adapter else result, ports, where, draft)
-        return checkpoints or list(filter(None, [adapter or result]))
-    if adapter := _locate_adapter_as_model(text, ports):
-        return [adapter]
-    # open_result gives the job's folder and the port. A text that has a port is already complete.
-    named = open_result(text)
-    if named is None or named[1]:
-        return []
-    # `RUN:JOB` is completed with the first of the ports that the job has written.
-    folder = named[0]
-    return [f"{text}.{port}" for port in ports if f"{folder.job.name}.{port}" in results_of([folder])][:1]
-
-
-def _locate_adapter_as_model(result: str, ports: Sequence[str]) -> str:
-    """Return the folder of the adapter ``RUN:JOB[.adapter]`` if it is given as a whole model, else ""."""
-    named = open_result(result)
-    if named is None or named[1] not in ("", "adapter") or "checkpoint" not in ports:
-        return ""
-    return locate_lone_adapter(named[0])
-
-
-def _locate_steps(name: StepName, ports: Sequence[str], where: str) -> list[str]:
-    """Return the folder of each model that ``RUN@STEP`` or ``RUN@all`` names."""
-    if "adapter" in ports:
-        return [find_named_adapter(name, where)]
-    steps = [name]
-    if name.step == ALL and "checkpoints" in ports:
-        steps = [name._replace(step=saved.step) for saved in find_all(name, where)]
-    return [_locate_model(find_named_step(step, where), where) for step in steps]
-
-
-def _find_checkpoints(
-    run: str, result: str, ports: Sequence[str], where: str, draft: RecipeDraft
-) -> list[str]:
-    """Return a run's checkpoint folders if its ``result`` is not written yet or lacks some of them.
-
-    The list is empty if ``result`` can be used as it is.
-    """
-    if "checkpoint" not in ports:
+    is_in_run = open_result(text) or parse_step_name(text) or is_run_folder(text)
+    name = parse_weights_name(split_options(text)[0]) if is_in_run else None
+    if name is None:
         return []
     takes_all = "checkpoints" in ports
-    for folder in list_unfinished(run):
-        if kept := find_kept(folder, only_newest=not takes_all):
-            refuse_swept(folder.run_url, folder.job.name, "checkpoint")
-            if not takes_all:
-                _check_unfinished(run, kept[-1].step, where, draft)
-            return [_locate_model(saved, where) for saved in kept]
-    named = open_result(result)
-    if not takes_all or named is None or not has_manifest(named[0].url):
+    if isinstance(name, StepName):
+        steps = [name]
+        if name.step == ALL and takes_all:
+            steps = [name._replace(step=saved.step) for saved in find_all(name, where)]
+        return [resolve_weights(step, ports, where, is_strict=True).url for step in steps]
+
+    weights = resolve_weights(name, ports, where, is_strict=True)
+    if weights.newest:
+        return _locate_unfinished(name.run, weights.newest, where, draft, takes_all=takes_all)
+    if name.job:
+        return _complete_job_name(text, weights, ports)
+    # An adapter that stands for a whole model is given as its folder, so that it is imported with its base.
+    if "checkpoint" in ports and weights.port == "adapter":
+        return [weights.url]
+    urls = []
+    if takes_all and weights.url:
+        folder = select_folders(name.run, weights.job)[weights.job]
+        urls = _list_if_output_is_incomplete(folder, weights.port, where)
+    return urls or list(filter(None, [weights.result]))
+
+
+def _complete_job_name(text: str, weights: NamedWeights, ports: Sequence[str]) -> list[str]:
+    """Return ``RUN:JOB`` with the port of its ``weights``, or the adapter's folder if the job wrote no model.
+
+    The list is empty if the text needs no change. The job keeps the user's spelling, which may be exact.
+    """
+    named = open_result(text)
+    if named is None or not weights.url:
         return []
-    folder, port = named
-    return _list_if_output_is_incomplete(folder, port, where)
+    folder, typed_port = named
+    if "checkpoint" in ports and weights.port == "adapter" and locate_lone_adapter(folder):
+        return [weights.url]
+    location, _ = split_options(text)
+    return [] if typed_port else [f"{location}.{weights.port}{text.removeprefix(location)}"]
+
+
+def _locate_unfinished(
+    run: str, newest: SavedStep, where: str, draft: RecipeDraft, *, takes_all: bool
+) -> list[str]:
+    """Return the folder of an unfinished job's ``newest`` checkpoint, or those of all that it has kept."""
+    refuse_swept(newest.folder.run_url, newest.folder.job.name, "checkpoint")
+    if not takes_all:
+        _check_unfinished(run, newest.step, where, draft)
+    kept = find_kept(newest.folder) if takes_all else [newest]
+    if newest.folder.job.kind.role == "reward_model":
+        from tokenmill.inference.merged_checkpoints import require_model  # deferred: it imports torch
+
+        require_model(newest, where)  # raises, since a reward model is not a language model
+    return [locate_whole_model(saved, where) for saved in kept]
 
 
 def _check_unfinished(run: str, step: int, where: str, draft: RecipeDraft) -> None:
@@ -190,11 +188,11 @@ def _list_if_output_is_incomplete(folder: JobFolder, port: str, where: str) -> l
     # The output `checkpoints` has only the periodic models. With `keep_best`, the result may be none of them.
     non_periodic = [saved for saved in kept[:-1] if not saved.is_periodic]
     if non_periodic and port == "checkpoints":
-        return [_locate_model(saved, where) for saved in kept]
+        return [locate_whole_model(saved, where) for saved in kept]
     # The output may lack the checkpoints from before a change of the training options. Those are in other
     # job folders.
     is_complete = all(saved.url in output_folders for saved in kept if saved.folder.url != folder.url)
-    return [] if is_complete else [_locate_model(saved, where) for saved in kept]
+    return [] if is_complete else [locate_whole_model(saved, where) for saved in kept]
 
 
 def _find_newest_state(run: str, where: str) -> str:
@@ -239,15 +237,6 @@ def _name_run_of_data(text: str) -> str:
     parents = [parent for parent in list_ancestors([folder]) if not is_training(parent)]
     is_outdated = any(parent.run_url == folder.run_url and is_superseded(parent.url) for parent in parents)
     return text if is_outdated else folder.run_url
-
-
-def _locate_model(saved: SavedStep, where: str) -> str:
-    """Return the folder of a saved step as a full language model, merging its adapters if needed."""
-    if is_whole_model(saved):
-        return saved.url
-    from tokenmill.inference.merged_checkpoints import require_model  # deferred: it imports torch
-
-    return require_model(saved, where)
 
 
 def _find_model_inputs(draft: RecipeDraft) -> dict[str, tuple[str, ...]]:
