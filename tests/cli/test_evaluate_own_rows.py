@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import tokenmill
 from tokenmill.alignment.rows import RowEncoder
 from tokenmill.cli import app
-from tokenmill.config.yaml_values import Place
+from tokenmill.config.values import Place
 from tokenmill.errors import ConfigError, InputError, JobError
 from tokenmill.evaluation.evaluate_config import EvaluateConfig, GenerativeConfig
 from tokenmill.evaluation.generation import _encode_prompt

@@ -9,7 +9,7 @@ import pytest
 import torch
 from trained import TrainedModel, pieces_of
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.inference.configs import EngineConfig, GenerateConfig
 from tokenmill.inference.engine import Engine, load_engine, resolve_engine

@@ -18,6 +18,7 @@ from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.cli import app
 from tokenmill.cli.editing.completion import complete
 from tokenmill.config import yaml_values
+from tokenmill.config.values import plain
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.flags.declared import read_options
 from tokenmill.recipes.flags.outline import RecipeOutline
@@ -292,7 +293,7 @@ def test_command_suggested_for_task_name_used_as_recipe_name_is_valid(task):
         recipes.find_recipe(task)
     recipe = load(caught.value.fix.partition(", write ")[2].removesuffix(" instead"))
     if task == "filter":
-        assert '"only_html": true' in json.dumps([yaml_values.plain(job.config) for job in recipe.jobs])
+        assert '"only_html": true' in json.dumps([plain(job.config) for job in recipe.jobs])
 
 
 def test_option_names_and_aliases_are_unique():
@@ -548,7 +549,7 @@ def test_python_run_raises_config_error_for_invalid_keyword(keywords, message):
 @pytest.mark.not_quick
 def test_kto_loss_keeps_preference_pairs_that_reward_model_also_reads():
     [job] = [job for job in load("back-to-basics --job dpo --loss-type kto").jobs if job.name == "ranked"]
-    assert yaml_values.plain(job.config)["kind"] == "preferences"
+    assert plain(job.config)["kind"] == "preferences"
 
 
 @pytest.mark.usefixtures("project")

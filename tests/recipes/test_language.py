@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from tokenmill import recipes
-from tokenmill.config import yaml_values
+from tokenmill.config.values import build
 from tokenmill.data import pipeline
+from tokenmill.data.builtin_blocks import BLOCKS
 from tokenmill.data.classifiers.fasttext_model import read_labels
 from tokenmill.data.document import Document
 from tokenmill.data.filters.by_language import ByLanguage, ByLanguageConfig
@@ -208,7 +209,7 @@ def test_language_list_keeps_english_filters_and_applies_overrides_to_each_langu
 def test_each_document_is_filtered_by_the_rules_of_its_language():
     # Unicode's word boundaries need no spaCy.
     jobs = load("web", "language=[de,en,ru]", *(f"{kind}.language=und" for kind in FINEWEB2_ORDER))
-    settings = yaml_values.build(ByLanguageConfig, blocks_of(jobs["filter"])["by_language"], "test")
+    settings = build(ByLanguageConfig, blocks_of(jobs["filter"])["by_language"], "test")
     block = keeping_structure(ByLanguage(settings), settings, keep_prose=True)
 
     def judge(text, language):
@@ -233,7 +234,7 @@ def test_each_document_is_filtered_by_the_rules_of_its_language():
 
 def test_runtime_estimate_includes_cost_of_spacy_for_other_languages():
     def seconds(*overrides):
-        options = yaml_values.build(pipeline.PipelineConfig, load("web", *overrides)["filter"].config, "test")
+        options = build(pipeline.PipelineConfig, load("web", *overrides)["filter"].config, "test")
         return workload_of(pipeline.run, options).seconds_per_gb
 
     assert min(seconds("language=de"), seconds("language=[en,zh]")) > 5 * seconds()
@@ -351,9 +352,9 @@ def test_korean_text_passes_filters_without_kiwi_word_splitter(shared_data, capl
     with gzip.open(shared_data / "lid/lid_labelled.jsonl.gz", "rt", encoding="utf-8") as file:
         rows = [json.loads(line) for line in file if '"ko"' in line]
     text = "\n".join([row["text"] for row in rows if (row["lang"], row["kind"]) == ("ko", "sentences")][:12])
-    configs = yaml_values.build(pipeline.PipelineConfig, job.config, "test").blocks
+    configs = build(pipeline.PipelineConfig, job.config, "test").blocks
     document = Document(id="", text=text)
-    assert [pipeline.BLOCKS[type(each)](each).judge(document) for each in configs] == [None] * 4
+    assert [BLOCKS[type(each)](each).judge(document) for each in configs] == [None] * 4
 
 
 @pytest.mark.not_quick

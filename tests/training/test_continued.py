@@ -20,12 +20,12 @@ from tokenmill.data import tokenize
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.models.checkpoint import tensor_files
-from tokenmill.models.checkpoint.tensor_files import Box, State
+from tokenmill.models.checkpoint.tensor_files import Box
 from tokenmill.models.continued import continued_model
 from tokenmill.models.huggingface.convert import shapes_of
 from tokenmill.models.layer_configs import ExpertsConfig
 from tokenmill.recipes.begun import keep_trainings
-from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY
+from tokenmill.run_folder.files.checkpoint_index import NEW_TOKENS_KEY, State, list_steps
 from tokenmill.run_folder.files.events import read_events
 from tokenmill.run_folder.graph import lay_out, write_run
 from tokenmill.run_folder.jobs.hardware import Hardware
@@ -224,7 +224,7 @@ def trained_by_recipe(folder: Path, inputs, *settings: str):
     continued.run(
         build(continued.ContinuedConfig, recipe.jobs[1].config, "train"), task_for(str(folder), inputs)
     )
-    return saved(folder, tensor_files.list_steps(str(folder / "progress"))[-1]).state.extra["config"]
+    return saved(folder, list_steps(str(folder / "progress"))[-1]).state.extra["config"]
 
 
 def test_continue_pretraining_chooses_steps_mixture_and_learning_rate_when_unset(given, tmp_path):

@@ -75,11 +75,6 @@ def _resolve_own_name() -> set[str]:
     return set()
 
 
-def own_host() -> str:
-    """Return this node's host name for programs that connect by name, or 127.0.0.1 if it does not resolve."""
-    return socket.gethostname() if _resolve_own_name() else "127.0.0.1"
-
-
 def find_routes(targets: Sequence[str], port: int) -> list[Route]:
     """Try to connect to ``port`` at all target addresses in parallel, and return the results in order."""
     answers = queue.SimpleQueue[Route]()

@@ -19,7 +19,7 @@ from tokenmill.executors.control.postmortem import classify_losses, next_resourc
 from tokenmill.executors.control.preparation import prepare_run
 from tokenmill.executors.launch import Launch, record_intent
 from tokenmill.executors.leasing import MANY_TASKS
-from tokenmill.operations.cost import Prices, UsageTracker, usage_of
+from tokenmill.operations.cost import Prices, UsageTracker
 from tokenmill.run_folder.evidence.failures import death_class
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Job, Recipe, Resources, Sharding
@@ -306,7 +306,7 @@ def test_usage_from_the_pool_journal_equals_usage_from_attempt_records(
 ):
     folder = record_launch(tmp_path, 130, fault="dies_once")
     assert start_pool(folder, "--workers 2 --num-tasks 2").wait(120) == 0
-    expected = usage_of(folder, folder.attempts(), Prices(), alive=False)
+    expected = UsageTracker(folder, Prices()).update(folder.attempts(), alive=False)
     journal = storage.local_path(folder.at("heartbeats", TOKEN, "0.journal.jsonl"))
     if change == "folded":
         folder.tidy()
