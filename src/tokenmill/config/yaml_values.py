@@ -8,6 +8,7 @@ This module also parses the text of ``--set``, and other code reads the fields o
 All type checking is in ``values.build``, which is re-exported here.
 
 >>> from dataclasses import dataclass
+>>> from tokenmill.config.values import build
 >>> @dataclass(frozen=True, kw_only=True)
 ... class Sampling:
 ...     num_tokens: int
@@ -37,11 +38,9 @@ from typing import Any, Self
 import yaml
 
 from tokenmill import storage
-from tokenmill.config.values import Path, Place, build, load_entry, nearest, plain, unknown
+from tokenmill.config.values import Path, Place, build  # noqa: F401
 from tokenmill.config.yaml_limits import MAX_DEPTH, check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
-
-__all__ = ["Path", "Place", "build", "load_entry", "nearest", "plain", "unknown"]
 
 _LISTS = (Sequence, Set, ValuesView, Iterator)
 """The types that are converted to a list.

@@ -45,17 +45,13 @@ from tokenmill.run_folder.files.checkpoint_index import (
     State,
     drop_unfounded_record,
     dump_index,
-    list_steps,
     read_index,
     state_of,
-    step_folder,
     storage_errors,
 )
 from tokenmill.run_folder.files.removal import CHECKPOINT_FILE, Remover
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.storage.confinement import check_url
-
-__all__ = ["INDEX_NAME", "State", "list_steps", "step_folder"]
 
 Shape = tuple[int, ...]
 
