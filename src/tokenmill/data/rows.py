@@ -105,7 +105,7 @@ def is_table(name: str) -> bool:
 def is_plain_list(url: str, columns: Iterable[str]) -> bool:
     """Return whether a file with a JSON or CSV extension holds only plain lines without a header.
 
-    Before 0.7.0, lists of prompts and of removals were read as lines, whatever the file's name. Call this
+    A list of prompts or of removals may consist of plain lines, whatever the file's name. Call this
     only after reading the file as rows has failed. ``columns`` are the names that a header would have.
     """
     file_format = find_type(url).format

@@ -39,7 +39,7 @@ _REPLACED_DOCUMENTS = "the documents that it has read are computed again"
 
 @dataclass(frozen=True, kw_only=True)
 class JobWork:
-    """What a job has done and has left to do. Other jobs are named by their keys in the mapping of jobs."""
+    """The finished and remaining work of a job. Other jobs are named by their keys in the mapping of jobs."""
 
     name: str
     role: str

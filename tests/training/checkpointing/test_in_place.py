@@ -139,8 +139,7 @@ def test_in_place_import_survives_moving_run_and_model_together(source, tmp_path
     assert read(tmp_path / "moved" / folder)
 
 
-def test_compact_import_gives_same_checkpoint_as_converting_through_float32(source, tmp_path, monkeypatch):
-    monkeypatch.setattr(importing, "has_change", lambda task, change: True)
+def test_compact_import_gives_same_checkpoint_as_converting_through_float32(source, tmp_path):
     folder = imported(source, config=ModelImportConfig(shard_bytes=50_000))
     wide = ((f"model.{name}", value.float()) for name, value in HfModel(str(source.parent)).tensors())
     state = tensor_files.open_folder(str(folder)).state
