@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from tokenmill import storage
 from tokenmill.errors import IdentityError
 from tokenmill.evaluation.metrics import Record
+from tokenmill.migrations.options import upgrade_options
 
 _VARYING_KEYS = ("code_version", "device")
 """Header keys that may differ between shards. The merged header lists all of their values.
@@ -60,7 +61,7 @@ def _dump_settings(header: Record, metrics: Mapping[str, str]) -> str:
     """Serialize the parts of a header that must be equal in all shards."""
     settings = {key: value for key, value in header.items() if key not in (*_VARYING_KEYS, "sources")}
     settings["metrics"] = {**metrics, **header.get("metrics", {})}
-    config = {"as_chat": False, **header["config"]}  # a stored header may lack the option
+    config = {"as_chat": False, **upgrade_options(header["config"])}  # a stored header may lack the option
     if "writing" in config:
         config["writing"] = {"as_chat": False, **config["writing"]}
     return json.dumps(settings | {"config": config}, sort_keys=True)
