@@ -25,6 +25,7 @@ MAX_FIXES = 4
 """Several refusals may stand before one command, such as an unfinished parent and a removal."""
 _FIX = re.compile(r"^\s*fix: (.*)", re.MULTILINE)
 _TYPED = re.compile(r"\b(?:tokenmill|rm) [^;`(]+")
+_ADDED_FLAG = re.compile(r"to [^;]*, add (--[\w-]+)(?:;|$)")
 _NEXT_ALTERNATIVE = re.compile(r"; (?=or |for |to )")
 _OTHER_SEED = 99
 
@@ -99,6 +100,10 @@ class Terminal:
             require(fixes and followed.isdisjoint(fixes), f"the command fails:\n{result.output[-1500:]}")
             followed.update(fixes)
             for fix in fixes:
+                if added := _ADDED_FLAG.match(fix):
+                    line += f" {added[1]}"
+                    self.fixes["a flag for the same command"] += 1
+                    continue
                 # The sequence goes on with the first alternative that is a command.
                 chosen, *others = sorted(
                     _NEXT_ALTERNATIVE.split(fix), key=lambda each: not _TYPED.search(each)
