@@ -10,7 +10,7 @@ from tools.lib.reference.flags import format_flags_page
 from tools.lib.reference.option_pages import format_option_pages
 from tools.lib.reference.schemas import build_recipe_schema, build_site_schema, find_entries
 
-_DATA = "src/tokenmill/editing"
+_DATA = "src/tokenmill/cli/editing"
 _MAX_COLUMNS = 160
 
 
