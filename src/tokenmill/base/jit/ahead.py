@@ -43,7 +43,7 @@ NOT_CALLED = "not-called"
 _CHOOSING_OPTIONS = ("extractor", "only_html", "variant", "keep_structure", "keep_prose", "sparse", "index")
 """The options that make a job or a block call other kernels, the most important first."""
 _MAX_CHILDREN = 8
-"""The most child processes that compile at once. Each takes about 350 MB."""
+"""The most child processes that compile at once. Each takes up to about 700 MB."""
 _PROGRESS_SECONDS = 20
 
 
