@@ -191,8 +191,9 @@ def test_library_code_neither_hardcodes_entry_names_nor_mentions_stale_ones():
     names = entries | set(map(entry_in_digests, entries))
     found = []
     for path, text in texts.items():
-        # testing has the recipe of the executors' contract
-        if path.parts[0] in ("recipes", "cli", "testing") or not re.search(r"\.run\w*(?![\w(])", text):
+        # testing has the recipe of the executors' contract, and migrations the entries of stored runs
+        may_name_entries = path.parts[0] in ("recipes", "cli", "testing", "migrations")
+        if may_name_entries or not re.search(r"\.run\w*(?![\w(])", text):
             continue
         for node in ast.walk(ast.parse(text)):
             if not (isinstance(node, ast.Constant) and isinstance(node.value, str)):
