@@ -347,6 +347,14 @@ def check_repository(url: str) -> None:
     _quick_lookup(lambda store: store._ask_commit(HubPath.of(url)))
 
 
+def find_current_commit(url: str) -> str:
+    """Return the commit that a URL's revision names on the Hub now, or "" if one quick try fails."""
+    try:
+        return _quick_lookup(lambda store: store._ask_commit(HubPath.of(url)))
+    except (InputError, NetworkError):
+        return ""
+
+
 def _quick_lookup(lookup: Callable[[HubStore], str]) -> str:
     """Run a lookup on the Hub without retries and with a short timeout. Raises as ``find_model`` does."""
     if is_offline():

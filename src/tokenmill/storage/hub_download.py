@@ -22,7 +22,15 @@ from pathlib import Path
 
 from tokenmill.errors import InputError, NetworkError, StorageError, TokenmillError
 from tokenmill.storage import hub_cache
-from tokenmill.storage.hub import HubPath, HubStore, cached_file, import_library, is_offline, probe_file
+from tokenmill.storage.hub import (
+    HubPath,
+    HubStore,
+    cached_file,
+    find_current_commit,
+    import_library,
+    is_offline,
+    probe_file,
+)
 from tokenmill.storage.model_files import choose_weights, is_description, read_weight_map, whole_name
 from tokenmill.storage.web_client import WebClient
 
@@ -72,11 +80,12 @@ class HubModel:
         if paths and not self._store.is_listed_from_cache(self.url):
             self._record(self._place.revision)
 
-    def download(self, *, has_weights: bool = True) -> str:
+    def download(self, *, has_weights: bool = True, named_url: str = "") -> str:
         """Download the files that are needed and not yet in the cache, and return the URL's local path.
 
         Args:
             has_weights: whether weights are needed; a file that the URL names is downloaded in any case.
+            named_url: the URL as the user gave it, if the caller has pinned it to a commit since.
 
         Raises:
             InputError: the Hub refuses, or a file is missing.
@@ -93,10 +102,13 @@ class HubModel:
         self._download(paths)
         # If only the tokenizer was downloaded, do not move the revision to a commit whose weights are missing
         # from the cache.
-        revision = self._revision or "main"
+        revision = (HubPath.of(named_url).revision if named_url else self._revision) or "main"
         cached_commit = hub_cache.read_commit(import_library(), self._place.repository, revision)
         keeps_old_commit = not paths and bool(cached_commit) and not self.has_cached_weights()
-        if cached_commit != self._place.revision and not keeps_old_commit:
+        moves_revision = cached_commit != self._place.revision and not keeps_old_commit
+        # The library records the commit that the revision has now, which may no longer be the downloaded one.
+        revision_url = replace(self._place, revision=revision, path="").url
+        if moves_revision and find_current_commit(revision_url) == self._place.revision:
             self._record(revision)
         elif not self._store.is_listed_from_cache(self.url):
             self._record(self._place.revision)

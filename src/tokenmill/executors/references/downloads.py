@@ -37,7 +37,7 @@ def download_models(recipe: Recipe, run_dir: str) -> None:
     needed = [(text, key not in TOKENIZER_INPUTS) for job, key, text in readers if job in incomplete_jobs]
     for text, has_weights in dict.fromkeys(needed):
         url = _at_commit_of(text, read_pin(run_url, text))
-        open_hub_model(url).download(has_weights=has_weights)
+        open_hub_model(url).download(has_weights=has_weights, named_url=split_options(text)[0])
 
 
 def describe_models(recipe: Recipe, run_dir: str) -> list[str]:
