@@ -35,7 +35,7 @@ from served import (
     text_of,
 )
 
-from tokenmill.config.yaml_values import build
+from tokenmill.config.values import build
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.endpoint import (

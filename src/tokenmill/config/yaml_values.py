@@ -38,7 +38,7 @@ from typing import Any, Self
 import yaml
 
 from tokenmill import storage
-from tokenmill.config.values import Path, Place, build  # noqa: F401
+from tokenmill.config.values import Path, Place
 from tokenmill.config.yaml_limits import MAX_DEPTH, check_yaml_limits
 from tokenmill.errors import ConfigError, FormatError, InputError
 
