@@ -36,13 +36,12 @@ from served import (
 )
 
 from tokenmill.config.values import build
-from tokenmill.errors import ConfigError, InputError
+from tokenmill.errors import ConfigError, EndpointError, InputError
+from tokenmill.inference.configs import EndpointConfig
 from tokenmill.inference.connections import ConnectionPool
 from tokenmill.inference.endpoint import (
     Clock,
     Endpoint,
-    EndpointConfig,
-    EndpointError,
     TextPrompt,
     TextScore,
     TextScoreRequest,
