@@ -10,7 +10,6 @@ This implements the input options ``#config=`` and ``#split=``. It finds the sam
 
 import glob
 import itertools
-import json
 import logging
 import os
 import re
@@ -49,6 +48,8 @@ _MAX_OTHER_SHARE = 0.01
 """Tables of another format may have this share of a split's bytes, since they may only describe it."""
 _MAX_DESCRIPTION_BYTES = 100_000
 """A text or a JSON object up to this size, such as ``stats.json``, may describe the other files."""
+_JSON_ROWS = re.compile(rb"\A\s*\[|\}\r?\n\{")
+"""Matches a JSON array, or JSON lines."""
 _DATASET_DICT = "dataset_dict.json"
 _log = logging.getLogger("tokenmill.driver")
 
@@ -301,10 +302,7 @@ def _is_description(path: str, file: FileInfo) -> bool:
         return False
     if not path.endswith(".json"):
         return find_type(path).format not in ROW_FORMATS
-    try:
-        return isinstance(json.loads(storage.read_bytes(file.url)), dict)
-    except ValueError:  # the file has JSON lines
-        return False
+    return not _JSON_ROWS.search(storage.read_bytes(file.url))
 
 
 def _find_stem(path: str) -> str:
