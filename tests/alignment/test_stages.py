@@ -188,7 +188,7 @@ def test_adapter_whose_record_lacks_stages_and_fingerprint_still_merges(chain, t
     path.write_text(
         json.dumps({key: value for key, value in json.loads(path.read_text()).items() if key in keys})
     )
-    old["adapter"] = files(*path.parent.iterdir())
+    old["adapter"] = files(path.parent)
     assert len(history(merge(chain[1], old["adapter"], tmp_path / "b")).stages) == 2
     assert "only their shapes were checked. It names no base" in caplog.text
 

@@ -28,8 +28,9 @@ from tokenmill.data.source_names import _name_entries
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.tuning import MergePart, Tuning
+from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.sources import Source
-from tokenmill.run_folder.reading import folders_of, locate_run_file
+from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
 from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.prompts import prompt_ids
