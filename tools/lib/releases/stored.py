@@ -9,6 +9,7 @@ checkpoint. So no timing decides what is checked, and a release runs each recipe
 """
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.lib.releases.routes import list_routes
-from tools.lib.releases.side import compile_in_process, run_command
+from tools.lib.releases.side import CheckError, compile_in_process, run_command
 
 RUN = Path("run")
 COMPLETE = Path("complete")
@@ -40,17 +41,21 @@ def write() -> list[str]:
     return routes
 
 
-def check() -> dict[str, list[str]]:
-    """On this checkout's side: return the faults of each thing that is checked."""
+def check(*, may_restart: bool = True) -> dict[str, list[str]]:
+    """On this checkout's side: return the faults of each thing that is checked.
+
+    With ``may_restart``, resume may ask to start jobs again, as it does for an old deduplication.
+    """
     faults = {"the complete run": _open_complete()}
     written: list[str] = []
     _before_records(lambda job, record: written.append(f"jobs/{job}/{record}"))
     for job in _list_jobs(COMPLETE):
         written.clear()
         _restore(STOPPED / job)
-        run_command(*_RESUME)
+        restarted = _resume(may_restart=may_restart)
         run_command("verify", "run")
-        repeated = [f"{record} was made again" for record in written if (STOPPED / job / record).exists()]
+        kept = [record for record in written if record.split("/")[1].rpartition("-")[0] not in restarted]
+        repeated = [f"{record} was made again" for record in kept if (STOPPED / job / record).exists()]
         faults[f"resumed in {job}"] = repeated + _list_unfinished()
     for job in _list_jobs(COMPLETE):
         if job.rpartition("-")[0] in _TRAININGS:
@@ -65,7 +70,7 @@ def check_last_release() -> dict[str, list[str]]:
     if routes := json.loads(Path("write.json").read_text()):
         offered = list_routes(RUN)
         faults |= {route: [] if route in offered else ["is gone"] for route in routes}
-    return faults | check()
+    return faults | check(may_restart=False)
 
 
 def list_outputs(run: Path) -> dict[str, Path]:
@@ -75,6 +80,21 @@ def list_outputs(run: Path) -> dict[str, Path]:
         for manifest in run.glob("jobs/*/manifest.json")
         for output in json.loads(manifest.read_text())["outputs"]
     }
+
+
+def _resume(*, may_restart: bool) -> list[str]:
+    """Resume the run, and return the jobs that resume has asked to start again."""
+    errors = io.StringIO()
+    try:
+        with contextlib.redirect_stderr(errors):
+            run_command(*_RESUME)
+    except CheckError:
+        print(errors.getvalue(), flush=True)
+        if not may_restart or "some jobs must start again" not in errors.getvalue():
+            raise
+        run_command(*_RESUME, "--use-new-inputs")
+        return re.findall(r"job\s+([\w-]+):", errors.getvalue())
+    return []
 
 
 def _list_unfinished() -> list[str]:
