@@ -10,6 +10,7 @@ This implements the input options ``#config=`` and ``#split=``. It finds the sam
 
 import glob
 import itertools
+import json
 import logging
 import os
 import re
