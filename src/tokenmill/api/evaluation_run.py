@@ -125,6 +125,7 @@ def _resolve_models(
         checkpoints = expand_all(place)
         if checkpoints == [place]:
             models[name] = resolve_model(place, is_dry_run=is_dry_run)
+            models[name].refuse_several_models()
             models[name].refuse_unintended_weights()
             print_origin(models[name].origin, output, label=f"weights of {name}")
             continue

@@ -156,16 +156,19 @@ class ResolvedModel:
             return replace(origin, description=f"{origin.description}, an adapter of {base}")
         return origin
 
-    def refuse_unintended_weights(self) -> None:
-        """Raise ``InputError`` if a run was named, and these weights are not its one final model.
-
-        The run may end in several models. Its last training job may have broken off, or may have written
-        only an adapter. The newest checkpoint of a job that is running or was stopped is accepted.
-        """
-        if self.run != self.place or not self.origin.caveat:
-            return
-        if self.origin.is_ambiguous:
+    def refuse_several_models(self) -> None:
+        """Raise ``InputError`` if a run was named that ends in several models."""
+        if self.run == self.place and self.origin.is_ambiguous:
             raise InputError(self.origin.caveat, where=self.place, fix=self.origin.fix)
+
+    def refuse_unintended_weights(self) -> None:
+        """Raise ``InputError`` if a run was named, and these weights are not those of its last training job.
+
+        That job may have broken off, or may have written only an adapter. The newest checkpoint of a job that
+        is running or was stopped is accepted.
+        """
+        if self.run != self.place or not self.origin.caveat or self.origin.is_ambiguous:
+            return
         folders = folders_of(storage.absolute(self.run))
         if not self.result:
             from tokenmill.inference.unfinished_runs import refuse_broken_training

@@ -17,7 +17,7 @@ from tokenmill.storage.versions import FileState, tag_of
 from tokenmill.storage.web_client import Access, Retries, WebClient
 
 if TYPE_CHECKING:
-    from tokenmill.storage.network.pools import Response
+    from tokenmill.storage.network.pools import WebResponse
 
 # Captures the first byte, the last byte and the file's size from a header such as "bytes 0-99/1000".
 _CONTENT_RANGE = re.compile(r"bytes\s+(?:(\d+)-(\d+)|\*)/(\d+|\*)")
@@ -85,7 +85,7 @@ class WebFile:
                 retries.wait(problem)
 
     def _receive(
-        self, response: "Response", position: int, end: int
+        self, response: "WebResponse", position: int, end: int
     ) -> Generator[bytes, None, tuple[int, str]]:
         """Yield the bytes of [position, end) that one response delivers.
 
@@ -100,7 +100,7 @@ class WebFile:
             return position, f"{type(error).__name__}: {error}"
         return position, "the response ended too early"
 
-    def _read_body(self, response: "Response", start: int, end: int) -> Iterator[bytes]:
+    def _read_body(self, response: "WebResponse", start: int, end: int) -> Iterator[bytes]:
         """Yield the file's bytes [start, end) from a response, skipping any bytes before ``start``."""
         if start >= end or response.status == 416:
             return
@@ -125,7 +125,7 @@ class WebFile:
             if position > start:
                 yield data[-(position - start) :]  # drops the bytes before ``start``, if the data has any
 
-    def _open(self, start: int, end: int, retries: Retries) -> "Response":
+    def _open(self, start: int, end: int, retries: Retries) -> "WebResponse":
         """Request the bytes [start, end), and return the response with its body unread.
 
         The target of a redirect is reused until it is refused, as happens when a signed URL expires.
@@ -140,7 +140,7 @@ class WebFile:
         self._location = response.url
         return response
 
-    def _state_of(self, response: "Response") -> FileState:
+    def _state_of(self, response: "WebResponse") -> FileState:
         """Read the file's size, tag and modification time from the headers of a response."""
         headers = response.headers
         match = _CONTENT_RANGE.match(headers.get("Content-Range", ""))

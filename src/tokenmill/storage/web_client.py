@@ -26,7 +26,7 @@ from tokenmill.storage.pause import ACTIVE_PAUSES
 from tokenmill.storage.retries import Backoff, read_retry_after
 
 if TYPE_CHECKING:
-    from tokenmill.storage.network.pools import Response
+    from tokenmill.storage.network.pools import WebResponse
 
 _DEADLINE_SECONDS = 360.0
 """Time without progress after which a request fails. It outlasts a rate-limit window of the Hub."""
@@ -144,7 +144,7 @@ class WebClient:
 
     def open(
         self, address: str, access: Access, retries: "Retries", headers: Mapping[str, str]
-    ) -> "Response":
+    ) -> "WebResponse":
         """Send a GET with retries, and return the response with its body unread.
 
         The status is 2xx, or 416 for a range beyond the end of the file.
@@ -180,7 +180,7 @@ class WebClient:
 
     def _follow(
         self, address: str, access: Access, headers: Mapping[str, str], retries: "Retries"
-    ) -> "Response":
+    ) -> "WebResponse":
         """Follow redirects and return the final response.
 
         Each address is sent only its own credentials.
@@ -194,7 +194,7 @@ class WebClient:
             address = urljoin(address, response.headers["Location"])
         raise InputError("the server redirects too many times", where=retries.url, fix="check the address")
 
-    def _ask(self, address: str, access: Access, headers: Mapping[str, str]) -> "Response":
+    def _ask(self, address: str, access: Access, headers: Mapping[str, str]) -> "WebResponse":
         """Send a request to one address, without following redirects.
 
         An address that signs its redirects is first requested without ``Range``, so that the signed URL is
@@ -213,7 +213,7 @@ class WebClient:
             self._addresses_without_redirect.add(address)
         return self._send(address, headers)
 
-    def _send(self, address: str, headers: Mapping[str, str]) -> "Response":
+    def _send(self, address: str, headers: Mapping[str, str]) -> "WebResponse":
         url = quote(urldefrag(address).url, safe=_SAFE_URL_CHARACTERS)
         route = HttpRoute(url)
         host = urlsplit(address).netloc

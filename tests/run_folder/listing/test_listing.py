@@ -7,7 +7,7 @@ import pytest
 from remote_inputs import DUMP, dump, ids, lines, outputs, read
 
 from tokenmill import recipes, storage
-from tokenmill.config.yaml_values import parse_override
+from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.listing import locations as listing
 from tokenmill.run_folder.listing.locations import files_of_paths, list_input
@@ -140,7 +140,7 @@ def test_first_and_share_path_options_select_reproducible_file_subsets(tmp_path)
     assert names(f"{here}#first=3#share=0.25") == share[:3]
     (tmp_path / "odd#first=1").write_text("x")
     assert names(tmp_path / "odd#first=1") == ["odd#first=1"]
-    assert parse_override("inputs.a=[b#first=1, c#share=0.1#seed=2]")[1] == [
+    assert Override.parse("inputs.a=[b#first=1, c#share=0.1#seed=2]").value == [
         "b#first=1",
         "c#share=0.1#seed=2",
     ]

@@ -14,7 +14,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.storage.network.transport import HttpRoute
 
 if TYPE_CHECKING:
-    from tokenmill.storage.network.pools import Response
+    from tokenmill.storage.network.pools import WebResponse
 
 _MAX_REDIRECTS = 5
 _RETRY_STATUS = (408, 425, 429)
@@ -31,7 +31,7 @@ class RejectionError(Exception):
 class BusyError(OSError):
     """The server's answer suggests that a retry may succeed. Its ``headers`` may say when to retry."""
 
-    def __init__(self, answer: "Response") -> None:
+    def __init__(self, answer: "WebResponse") -> None:
         super().__init__(f"HTTP Error {answer.status}: {answer.reason}")
         self.headers = answer.headers
 
@@ -98,7 +98,7 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
     raise RejectionError(f"it redirects more than {_MAX_REDIRECTS} times")
 
 
-def _follow(url: SplitResult, answer: "Response") -> SplitResult:
+def _follow(url: SplitResult, answer: "WebResponse") -> SplitResult:
     """Return the URL to which a redirect points, if it is safe to post the message there.
 
     Raises:

@@ -23,7 +23,7 @@ _MAX_DRAINED_BYTES = 1 << 14
 """An unread rest of a body up to this size is read and discarded, so that its connection can be reused."""
 
 
-class Response:
+class WebResponse:
     """A response whose body is not read yet. Use it as a context manager, or close it.
 
     Attributes:

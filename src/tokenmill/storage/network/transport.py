@@ -12,7 +12,7 @@ import tokenmill
 from tokenmill.storage.network.proxies import find_proxy
 
 if TYPE_CHECKING:
-    from tokenmill.storage.network.pools import Pools, Response
+    from tokenmill.storage.network.pools import Pools, WebResponse
 
 _PORTS = {"http": 80, "https": 443}
 _MAX_PROBE_REQUESTS = 10
@@ -65,7 +65,7 @@ class HttpRoute:
         body: bytes | None = None,
         *,
         connect_seconds: float | None = None,
-    ) -> "Response":
+    ) -> "WebResponse":
         """Send a GET, or a POST if there is a ``body``, and return the unread response of any status.
 
         ``timeout_seconds`` limits each wait for the server. ``connect_seconds`` replaces it for connecting.
@@ -84,7 +84,7 @@ class HttpRoute:
             connect_seconds=connect_seconds or timeout_seconds,
             read_seconds=timeout_seconds,
         )
-        return pools.Response(self._url, raw)
+        return pools.WebResponse(self._url, raw)
 
 
 def probe_status(url: str, timeout_seconds: float) -> int | None:
