@@ -47,9 +47,9 @@ def test_custom_options_with_the_same_names_are_left_alone():
 def test_saved_command_gets_the_options_that_replace_deleted_ones():
     text = "blocks: [{kind: pii, version: 3}, {kind: pii, version: 1}]\nbenchmarks: {isolation: best}"
     assert yaml.safe_load(upgrade_recipe_text(text, "a.yaml")) == {
-        "blocks": [{"kind": "pii", "version": 4}, {"kind": "pii", "version": 1}],
+        "blocks": [{"kind": "pii"}, {"kind": "pii", "version": 1}],
         "benchmarks": {"isolation": "confined"},
     }
     assert upgrade_recipe_text("version: 1  # mine", "a.yaml") == "version: 1  # mine"
     overrides = ["a.parallel.shard_optimizer=true", "a.blocks.secrets.version=2", "a.seed=1_000"]
-    assert upgrade_overrides(overrides) == ("a.blocks.secrets.version=3", "a.seed=1_000")
+    assert upgrade_overrides(overrides) == ("a.seed=1_000",)

@@ -4,7 +4,8 @@ The config of a job or a checkpoint lists every option of its sections, apart fr
 with ``added``. So a section is recognised by two of its keys, wherever it is nested. This also converts
 tokenmill's sections inside the config of a custom entry, and leaves that entry's own options alone.
 
-A block version that is gone becomes the newest one. Finished shards keep what the old version wrote.
+A block version that is gone becomes the newest one. Finished shards keep what the old version wrote, so
+the job's record keeps that version under ``replaced_versions``.
 """
 
 from collections.abc import Mapping
@@ -55,6 +56,26 @@ def _upgrade_block(section: dict[str, Any]) -> dict[str, Any]:
             # Version 1 was stored by leaving the option out.
             return section | {"version": upgrade_block_version(kind, section.get("version", 1))}
     return section
+
+
+def find_replaced_versions(value: Any) -> dict[str, int]:
+    """Return the deleted version of each kind of block in a stored config, before it is converted.
+
+    >>> find_replaced_versions({"blocks": [{"kind": "pii", "email_replacements": [], "version": 2}]})
+    {'pii': 2}
+    """
+    found: dict[str, int] = {}
+    if isinstance(value, Mapping):
+        version = value.get("version", 1)
+        # The version of ``extract`` has no effect on the other extractors.
+        is_affected = value.get("extractor", "fast") == "fast"
+        if is_affected and _upgrade_block(dict(value)).get("version", 1) != version:
+            found[value["kind"]] = version
+        value = list(value.values())
+    if isinstance(value, list):
+        for inner in value:
+            found |= find_replaced_versions(inner)
+    return found
 
 
 def upgrade_block_version(kind: str, version: int) -> int:

@@ -10,7 +10,7 @@ from typing import Any
 
 from tokenmill.migrations.editions import drop_former_config
 from tokenmill.migrations.entries import rename_entry
-from tokenmill.migrations.options import upgrade_job_options
+from tokenmill.migrations.options import find_replaced_versions, upgrade_job_options
 
 Conversion = Callable[[dict[str, Any]], dict[str, Any]]
 """A function that returns today's form of a stored dictionary, and does not modify its argument."""
@@ -46,6 +46,8 @@ def upgrade_job_record(record: Mapping[str, Any]) -> dict[str, Any]:
     if not _is_definition(record.get("job")):
         return dict(record)
     upgraded = {**record, "job": upgrade_definition(record["job"])}
+    if versions := find_replaced_versions(record["job"]["config"]):
+        upgraded["replaced_versions"] = versions
     # For the frozen workers of releases up to 0.4, later drivers wrote 0.1.0, and their own version here.
     if "driver_version" in upgraded:
         upgraded["tokenmill"] = upgraded.pop("driver_version")

@@ -50,7 +50,7 @@ def upgrade_overrides(overrides: Sequence[str]) -> tuple[str, ...]:
 
 
 def _upgrade(value: Any, section: str) -> Any:
-    """Return a written value with today's options. ``section`` is the key under which it stands."""
+    """Return a written value with today's options. ``section`` is the key that holds it."""
     if isinstance(value, list):
         return [_upgrade(item, section) for item in value]
     if not isinstance(value, dict):
@@ -59,7 +59,10 @@ def _upgrade(value: Any, section: str) -> Any:
     for key, inner in value.items():
         if key == "version" and isinstance(inner, int):
             # An override names a block by its kind, in place of the key ``kind``.
-            options[key] = upgrade_block_version(str(value.get("kind", section)), inner)
+            kind = str(value.get("kind", section))
+            # A deleted version is left out and not replaced, since the user has not asked for the newest.
+            if upgrade_block_version(kind, inner) == inner:
+                options[key] = inner
         elif isinstance(inner, str | int) and (section, key, inner) in _REPLACEMENTS:
             options |= _REPLACEMENTS[section, key, inner]
         else:

@@ -25,7 +25,7 @@ from tokenmill import storage
 from tokenmill.commit import find_commit
 from tokenmill.config import yaml_values
 from tokenmill.config.values import build
-from tokenmill.errors import ConfigError, InputChangedError
+from tokenmill.errors import ConfigError, InputChangedError, TokenmillError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes import begun, kept_jobs
@@ -36,7 +36,7 @@ from tokenmill.recipes.robots import FOUND_INPUT
 from tokenmill.run_folder.files.paths import is_run, locate_run_file
 from tokenmill.run_folder.graph import lay_out
 from tokenmill.run_folder.jobs.job import Recipe
-from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reading import folders_of, read_run
 from tokenmill.run_folder.record.fields import RunChoices
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_earlier_runs
@@ -68,7 +68,8 @@ def load_command(
         typed: the command.
         run_dir: the run folder.
         read_saved: returns the command that the run was last started with, or None if it has saved none. It
-            is called only if tokenmill's recipes or defaults may have changed since the run started.
+            is called only if tokenmill's recipes or defaults may have changed since the run started, or
+            if a job has used a block version that is gone.
         may_omit_robots: whether the run may continue without robots.txt records that its crawl has.
 
     Raises:
@@ -84,6 +85,14 @@ def load_command(
         else:
             recipe = _load_with_choices(typed, run_url, choices, may_omit_robots=may_omit_robots)
             loaded = recipe
+        saved = read_saved() if _has_replaced_versions(run_url) else None
+        if saved:
+            kept_jobs.refuse_typed_versions(
+                recipe,
+                _make_loadable(typed, run_url, choices),
+                _make_loadable(saved, run_url, choices),
+                run_url,
+            )
     _refuse_own_result(recipe, run_url)
     # A run that differs from its command must keep its jobs under every later command too.
     choices = replace(choices, defaults_digest=digest if recipe is loaded else "")
@@ -120,6 +129,15 @@ def digest_defaults() -> str:
     for path in sorted((HOME / "configs" / "recipes").glob("*.yaml")):
         digest.update(path.read_bytes())
     return digest.hexdigest()
+
+
+def _has_replaced_versions(run_url: str) -> bool:
+    """Return whether a job of a run has work that was done by a version of a block that is gone."""
+    if not is_run(run_url):
+        return False
+    with contextlib.suppress(TokenmillError):  # `verify` reports a damaged record
+        return any(folder.read_replaced_versions() for folder in folders_of(run_url).values())
+    return False
 
 
 def _read_choices(run_url: str) -> RunChoices:

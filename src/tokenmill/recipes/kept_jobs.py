@@ -237,6 +237,29 @@ def _refuse_unknown_effects(
             raise explain_refusal(reason, run_url, f"--set {override}")
 
 
+def refuse_typed_versions(
+    recipe: Recipe, typed: LoadableCommand, saved: LoadableCommand, run_url: str
+) -> None:
+    """Refuse a newly typed ``version`` of a block, if the job keeps the work of a version that is gone.
+
+    The recorded job already shows the newest version, so the typed one would not give it a new folder.
+    """
+    nodes = lay_out(recipe, run_url)
+    written = commands.build_tree(preview_overrides(typed.values, typed.overrides).mapping)
+    for path in _list_typed_paths(recipe, typed, saved):
+        for leaf in commands.list_leaves(commands.find_value(written, path), path):
+            if leaf[0] != "jobs" or leaf[-1] != "version":
+                continue
+            kind = leaf[-2].partition(" ")[0]  # the second block of a kind has a key such as "pii 2"
+            if version := nodes[leaf[1]].folder.read_replaced_versions().get(kind):
+                raise ConfigError(
+                    f"job {leaf[1]} has finished work that version {version} of the block {kind} has done",
+                    where=run_url,
+                    fix="to apply another version to all documents, choose another --run-dir; to keep the "
+                    "finished work, leave out `version`",
+                )
+
+
 def _refuse_unread_inputs(changed: Recipe, after: Recipe, typed_paths: Sequence[TreePath]) -> None:
     """Refuse a typed input that only jobs of today's recipe read."""
     for name in after.inputs:

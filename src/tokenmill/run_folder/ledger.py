@@ -127,6 +127,8 @@ class JobFolder(JobRecords):
             self._keep_origin(record)  # the format, path and sources that the job began with
             if self.revision != REVISION and self.has_work():
                 record["revision"] = self.revision
+            if versions := self.read_replaced_versions():
+                record["replaced_versions"] = versions
             self._update_moved_paths(sources)
         self._write_record(record)
 
@@ -146,6 +148,12 @@ class JobFolder(JobRecords):
         """The revision of the code that began the job's work."""
         is_recorded = "record" in self.__dict__ or is_job(self.url)
         return int(self.record.get("revision", 1)) if is_recorded else REVISION
+
+    def read_replaced_versions(self) -> dict[str, int]:
+        """Return the versions of blocks, by kind, that did some of the job's work and no longer exist."""
+        is_recorded = "record" in self.__dict__ or is_job(self.url)
+        versions = self.record.get("replaced_versions") if is_recorded else None
+        return dict(versions) if versions and self.has_work() else {}
 
     def has_work(self) -> bool:
         """Whether the job has finished shards, saved progress, or files that its shards share."""

@@ -49,6 +49,19 @@ def restart_mismatched_jobs(nodes: Mapping[str, Node], *, has_consent: bool) -> 
         folders[url].discard_work()
 
 
+def warn_of_replaced_versions(nodes: Mapping[str, Node]) -> None:
+    """Name the jobs whose finished work was done by another version of a block than their config shows."""
+    for name, node in nodes.items():
+        for kind, version in node.folder.read_replaced_versions().items():
+            _log.warning(
+                "job %s keeps the work that version %s of the block %s has done. To apply the newest rules "
+                "to all documents, choose another --run-dir",
+                name,
+                version,
+                kind,
+            )
+
+
 def _describe_jobs(nodes: Mapping[str, Node]) -> dict[str, JobWork]:
     """Describe a run's jobs, and the jobs of other runs whose keys they read, by the URLs of their folders.
 

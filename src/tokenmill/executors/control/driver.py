@@ -68,7 +68,7 @@ from tokenmill.run_folder.removals import (
     refuse_missing_removals,
     refuse_unfinished,
 )
-from tokenmill.run_folder.restarts import restart_mismatched_jobs
+from tokenmill.run_folder.restarts import restart_mismatched_jobs, warn_of_replaced_versions
 
 _FOLD_SECONDS = 30.0
 """Interval at which small commit records are folded, that is packed into one file."""
@@ -127,6 +127,7 @@ def run_recipe(
             withdraw_changed_requests(run_url, nodes, executor, is_resume=retry_failed)
         # 3. Record the run and its jobs for the workers, and clear failures that no longer apply.
         restart_mismatched_jobs(nodes, has_consent=scope.may_restart)
+        warn_of_replaced_versions(nodes)
         discard_logs_of_deleted_run(run_url)
         prepare_run(
             recipe,
