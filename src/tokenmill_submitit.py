@@ -2,7 +2,7 @@
 
 submitit loads all plugins in every program and in every job, even those that never choose tokenmill. This
 module is outside the package so that such programs do not import tokenmill. It also means that the module is
-still found by a run whose frozen copy of tokenmill comes from an earlier release.
+still found by a run whose frozen copy of tokenmill lacks it.
 """
 
 import inspect

@@ -129,7 +129,7 @@ def test_fast_encoder_is_recreated_when_process_memory_grows(monkeypatch, growth
         engine, "read_private_bytes", lambda: len(encoders) * len(PROSE) * growth_per_character
     )
     tokenizer = train([PROSE], vocab_size=300)
-    fast = engine.FastEngine.load(tokenizer.data)
+    fast = engine.FastEngine.load_translated(tokenizer.data, tokenizer.backend())
     for _ in range(10):
         assert fast.encode([PROSE]).ids.tolist() == tokenizer.backend().encode(PROSE).ids
         encoders.append(fast._encoder)

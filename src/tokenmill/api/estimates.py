@@ -307,7 +307,7 @@ def _check_unless_started(
 ) -> Findings:
     """Check a job's config, but turn an error into a warning if the job already has checkpoints.
 
-    The earlier release that started the job may have allowed this config.
+    The job has trained with this config, so a check that has become stricter must not stop it.
     """
     try:
         return check_job(function, config, request)

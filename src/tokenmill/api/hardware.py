@@ -194,7 +194,7 @@ def list_budget_overrides(
     if not open_keys:
         return []
     if run_dir and _is_sized_for_gpus(storage.absolute(run_dir)):
-        with contextlib.suppress(ConfigError):  # early releases saved no command
+        with contextlib.suppress(ConfigError):  # not every run has saved its command
             saved_overrides = yaml_values.parse_overrides(read_command(run_dir).overrides)
             return [override for override in saved_overrides if override.key in open_keys]
         return []

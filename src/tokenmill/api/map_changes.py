@@ -242,7 +242,7 @@ class _Results:
     def _read_old_versions(
         self, index: int, pickled: bytes, confirm_trust: Callable[[], object]
     ) -> Sequence[FileVersion]:
-        """Return the sizes and times that releases up to 0.8 have recorded for an item's files."""
+        """Return the sizes and times of an item's files from the fields ``files`` and ``stamps``."""
         item = self._call.items[index]
         stamps: Mapping[str, Sequence[int]] = self._record.files
         if isinstance(self._call.function, ShellCommand):
@@ -251,7 +251,7 @@ class _Results:
         if not stamps:
             return ()
         paths = list_item_paths(self._call.function, item).own
-        # Those releases did not record whether the item has written a file.
+        # These fields do not say whether the item has written a file.
         return [
             FileVersion(path, stamps[path][0], stamps[path][1], use="changed")
             for path in paths
@@ -291,7 +291,7 @@ class _Results:
                 if not version.is_shared and os.path.isdir(os.path.dirname(path) or "."):
                     changes.doubtful[index] = f"the file {path!r} was deleted"
             elif not version.ctime_ns and os.path.getmtime(path) <= self.find_time():
-                continue  # release 0.8 read the time before the function ran, which may have written it
+                continue  # a time without ctime was read before the function ran, which may have written it
             elif state == "unknown":
                 changes.doubtful[index] = f"the file {path!r} was written again, and has no checksum"
             elif version.use == "read" and not version.is_shared:

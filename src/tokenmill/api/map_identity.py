@@ -54,8 +54,8 @@ def identify_by_code(digest: bytes, code: UsedCode, run_dir: str) -> tuple[bytes
 def _add_code(digest: bytes, code: UsedCode, run_dir: str) -> bytes:
     """Combine a function's digest with that of its modules' source.
 
-    The modules' data files are left out, since the function may write them. Release 0.6 included them, and a
-    map that this release stored keeps its old digest.
+    The modules' data files are left out, since the function may write them. A stored map whose digest
+    includes them keeps that digest.
     """
     digest_with_data = hash_bytes(digest + code.digest)
     last_config = (

@@ -58,7 +58,7 @@ class ServerComparison:
             return
         is_finished = has_manifest(job_url)
         recorded = read_served_model(job_url)
-        # A job without a record has not started, or is from an earlier release. `resume` completes the
+        # A job without a record has not started, or has not stored its model. `resume` completes the
         # earlier command, whose finished jobs had the right model.
         is_past = self._is_resume and is_finished and not self._is_run_complete
         if (recorded is None or is_past) and not options.uses_new:

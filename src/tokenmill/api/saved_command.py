@@ -86,8 +86,7 @@ def read_command(run_dir: str) -> SavedCommand:
                 fix=f"resume it without --set; for other values, {advice}",
             )
         raise ConfigError(
-            "the run has not saved its command, because an earlier release or a command other than `run` "
-            "started it",
+            "the run has not saved its command, for example because a command other than `run` started it",
             where=url,
             fix="repeat that command with the new --set added, such as: "
             f"{shlex.join(['tokenmill', 'run', name, '--run-dir', run_dir])} --set …",

@@ -119,7 +119,7 @@ def _has_changed(last_job: JobFolder, placement: PlacementOptions, options: Reru
         )
     if not code.has_project_record:
         print_note(
-            "an earlier release ran this command, so only its scripts and their imports are compared. "
+            "this command's project was not recorded, so only its scripts and their imports are compared. "
             "Its configs and the other files of the project are not"
         )
     return False

@@ -69,10 +69,9 @@ def chat(
         from tokenmill.api.model import Model
         from tokenmill.cli.conversation.session import ChatSession
 
-    # The session saves its options, so it gets only the generation options. Callers written for earlier
-    # releases pass a plain TextOptions, without no_trained_prompt.
+    # The session saves its options, so it gets only the generation options.
     generation_options = dict(vars(text_options))
-    no_trained_prompt = generation_options.pop("no_trained_prompt", False)
+    no_trained_prompt = generation_options.pop("no_trained_prompt")
     prompt = PromptChoice.from_flags(system, chat_template_kwargs, no_trained_prompt=no_trained_prompt)
     with model_options.open(model, output, max_rows=1, prompt=prompt) as (loaded, batcher):
         if not loaded.tokenizer.special.chat_template:

@@ -67,8 +67,7 @@ def evaluate_models(
     For their training curves and options side by side: tokenmill ui RUN_A RUN_B
     """
     model_paths = name_models(models or ())
-    # Callers written for earlier releases pass a plain EvaluationRunOptions, without this field.
-    scores_path = getattr(options, "output_file", "")
+    scores_path = options.output_file
     if scores_path:
         check_result_file(scores_path, "--output-file", ("benchmark", "model", "metric", "value", "stderr"))
     if (

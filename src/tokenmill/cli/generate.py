@@ -125,7 +125,7 @@ def generate(
     output: Output,
 ) -> None:
     """Continue or answer prompts with a model."""
-    options = GenerateOptions(**vars(text_options))  # callers written for earlier releases pass TextOptions
+    options = text_options
     output_path = options.output_file
     if output_path:
         _check_output_path(output_path)

@@ -470,16 +470,16 @@ def _describe_range(
 
 
 def added(default: T, *, compare: bool = True) -> T:
-    """Declare the default of a field that was added to a config after a release.
+    """Declare the default of a field that stored configs may lack.
 
     ``plain`` omits the field while it has this value. A job thus keeps the identity, and the results folder,
-    that earlier releases gave it. With ``compare=False``, configs that differ only in this field are equal.
+    that it had without the field. With ``compare=False``, configs that differ only in this field are equal.
     """
     return field(default=default, compare=compare, metadata={_ADDED_DEFAULT: default})
 
 
 def added_mapping() -> Any:
-    """Declare a field that was added to a config after a release, with an empty mapping as default."""
+    """Declare a field that stored configs may lack, with an empty mapping as default."""
     return field(default_factory=dict, metadata={_ADDED_DEFAULT: {}})
 
 

@@ -381,7 +381,7 @@ class ScriptRun:
 
     def _select_new(self, jobs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the jobs that the run does not have yet, together with their unfinished ancestors."""
-        # Check the run's record too. A gate of an earlier release may have rewritten it without the jobs of
+        # Check the run's record too. A gate that runs frozen code may have rewritten it without the jobs of
         # the last start.
         recorded_folders = folders_of(self._url) if is_run(self._url) else {}
         started_names = self._started_jobs.keys() & recorded_folders.keys()

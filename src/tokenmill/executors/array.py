@@ -53,8 +53,6 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.task.document_faults import resume_search
 from tokenmill.run_folder.task.document_watch import DocumentWatch
 
-# Only these constants are released names. The functions and classes are internal.
-
 _MAX_FAILURES = 5
 """Number of failed attempts after which a task may give up. See ``_should_give_up``."""
 _NODE_FAILURES = ("error", "disk", "network", "storage")

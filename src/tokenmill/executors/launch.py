@@ -39,8 +39,7 @@ No dependent job may be queued behind such a launch.
 SURPLUS_MARK = "preemptible"
 """File that marks an array launch which may still have queued tasks when its job is complete.
 
-The task that deletes the file ends the launch. Workers that run a code snapshot of an earlier release know
-the file by this name.
+The task that deletes the file ends the launch. The name is part of the job folder's format.
 """
 
 

@@ -49,7 +49,7 @@ class CommandResult(NamedTuple):
     ended: float
     """The Unix time at which the command ended."""
     stamps: dict[str, tuple[int, int]]
-    """The size and modification time of the command's files. Only results of releases up to 0.8 have any."""
+    """The size and modification time of the command's files. A new result leaves this empty."""
 
     def read_stdout(self, run_url: str) -> Iterator[bytes]:
         """Yield the command's stdout in blocks.

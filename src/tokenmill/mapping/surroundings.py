@@ -76,7 +76,7 @@ class SurroundingsRecord:
     working_dir: str
     packages: dict[str, str]
     files: dict[str, list[int]] = field(default_factory=dict)
-    """The size and modification time of each item that is a file. Only releases up to 0.8 added to it."""
+    """The size and modification time of each item that is a file. This is only read, and never added to."""
     variables: dict[str, list[dict[str, int]]] = field(default_factory=dict)
     """For each job's digest, the checksums of the environment variables at each call that ran items."""
     data_files: dict[str, str] = field(default_factory=dict)
@@ -106,7 +106,7 @@ class SurroundingsRecord:
 
     def _has_file_changed(self, path: str, checksum: str, find_time: Callable[[], float]) -> bool:
         is_module = path.endswith(".py")
-        if path not in self.data_files:  # releases up to 0.8 recorded no modules
+        if path not in self.data_files:  # a stored record may lack the modules
             return is_module and os.path.getmtime(path) > find_time()
         if checksum == self.data_files[path]:
             return False

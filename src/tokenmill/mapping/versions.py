@@ -38,7 +38,7 @@ class FunctionParts:
 
 
 def read_parts(run_url: str, function_digest: str) -> FunctionParts:
-    """Read the stored parts of a function. They are empty for a function that release 0.6 stored."""
+    """Read the stored parts of a function. They are empty for a function that was stored without them."""
     url = _parts_url(run_url, function_digest)
     return FunctionParts(**storage.read_json(url)) if storage.exists(url) else FunctionParts()
 

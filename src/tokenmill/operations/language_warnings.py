@@ -209,7 +209,7 @@ def _describe_missed_language(identification: _Identification, language: str) ->
     """
     num_other = sum(identification.count(f"{kind}/dropped/other_language") for kind in _IDENTIFYING_KINDS)
     recognized_counter = f"language/recognized/{language}"
-    # Earlier releases lack the counter.
+    # A stored job may lack the counter.
     if not num_other or recognized_counter not in identification.counters:
         return ""
     if identification.count(f"language/possibly_missed/{language}"):

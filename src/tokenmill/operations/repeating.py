@@ -74,7 +74,7 @@ def choose_software(run_url: str) -> RunSoftware:
 
 def list_changed_modules(entries: Sequence[RunSoftware]) -> list[str]:
     """Return the user's modules that were edited, added or removed between recorded installations."""
-    # Releases before 0.5 recorded no modules.
+    # An entry without packages has recorded no modules either.
     entries_with_modules = [entry for entry in entries if entry.packages]
     names = {name for entry in entries_with_modules for name in entry.modules}
     return sorted(

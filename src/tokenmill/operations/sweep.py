@@ -148,7 +148,7 @@ def list_winners(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     If seeds are swept, the winner is the best seed of the leading group.
     """
     leading_groups: dict[str, Mapping[str, Any]] = {}
-    for group in summary.get("groups", ()):  # a report of an earlier release has none
+    for group in summary.get("groups", ()):  # a stored report may have none
         leading_groups.setdefault(group["origin"], group)
     rows = [row for row in summary["rows"] if row["is_best"] and row["origin"] not in leading_groups]
     winners = [(f"best {row['origin']}", row["job"]) for row in rows]

@@ -39,7 +39,7 @@ _LAST_MODULES = "last_modules.json"
 _CHANGED_IN_JOB = "changed_in_job.json"
 _MAX_SHOWN = 3
 _COMMIT = re.compile(r"^(hf://[^@]+)@[0-9a-f]{40}")
-"""Matches a Hub URL up to its commit hash. The plans of earlier releases have URLs without a commit."""
+"""Matches a Hub URL up to its commit hash. A stored plan may have URLs without a commit."""
 _log = logging.getLogger("tokenmill.driver")
 
 
@@ -159,7 +159,7 @@ def _compare_file(planned: FileInfo, current: FileInfo, planned_at: float) -> In
     if url not in (current.url, strip_commit(current.url)):
         return InputChange(url, "is no longer at the newest commit", "superseded")
     if is_same_version(planned.version, current.version):
-        # Earlier releases have planned a local file by its size alone.
+        # A plan without a tag knows a local file by its size alone.
         lacks_tag = has_tag(current.version) and not has_tag(planned.version)
         is_newer = lacks_tag and (storage.written_at(url) or 0) > planned_at
         return InputChange(url, _REWRITTEN, "suspected") if is_newer else None

@@ -269,7 +269,7 @@ def _find_segment(folder: JobFolder, last_step: float) -> Segment | None:
     if not is_job(folder.url):
         return None
     start = _find_recorded_start(folder, last_step)
-    if start is None:  # for example, the job is still queued, or an earlier release has run it
+    if start is None:  # for example, the job is still queued, or has not recorded its start
         start = infer_start(folder)
     if start is None or start.step > last_step:
         return None

@@ -1,8 +1,8 @@
 """Infer the step and checkpoint from which a training job started, if it did not record them.
 
 A job normally records its start in ``starts.json``. The record is missing while the job is still queued, for
-a fine-tuning that started from step 0, and for jobs of earlier releases. ``run_folder.history`` then calls
-``infer_start``.
+a fine-tuning that started from step 0, and in job folders that predate the file. ``run_folder.history`` then
+calls ``infer_start``.
 """
 
 from collections.abc import Mapping
@@ -40,7 +40,7 @@ def infer_start(folder: JobFolder) -> TrainingStart | None:
 
 
 def _infer_from_checkpoint(folder: JobFolder) -> TrainingStart | None:
-    """Infer the start of an earlier release's pretraining job from its oldest checkpoint."""
+    """Infer the start of a pretraining job without ``starts.json`` from its oldest checkpoint."""
     root = folder.at("progress")
     steps = list_steps(root)
     if not steps:

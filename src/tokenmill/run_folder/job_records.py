@@ -184,8 +184,8 @@ class JobRecords:
     def upgrade(self) -> None:
         """Mark the job folder as having the current format.
 
-        Earlier releases then refuse the folder. They cannot handle files that were packed into archives, or
-        outputs that were removed to save space.
+        A reader of format 1 then refuses the folder. It cannot handle files that were packed into archives,
+        or outputs that were removed to save space.
         """
         if self.record["format"] != FORMAT:
             self._write_record(self.record | {"format": FORMAT, "first_format": self._first_format})

@@ -1,7 +1,6 @@
 """Store the last ``--output FILE`` given to a run, so that ``resume`` writes the file too.
 
-The request is not stored in ``command.json``, since it affects no job and earlier releases reject unknown
-keys there.
+The request is not stored in ``command.json``, since it affects no job.
 """
 
 import os
@@ -21,7 +20,7 @@ class OutputRequest:
     keeps_columns: bool
     """Whether ``--keep-columns`` was given."""
     run_url: str = ""
-    """The run folder that has saved the request, which a copy of the run does not share. Empty up to 0.8."""
+    """The run folder that has saved the request, which a copy of the run does not share. Empty if unknown."""
 
     def belongs_to(self, run_dir: str) -> bool:
         """Return whether the request was saved in this very folder, and not copied with it."""

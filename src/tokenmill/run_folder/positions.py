@@ -2,7 +2,7 @@
 
 The last job of a deduplication drops rows by their file index and position, which an earlier job has
 recorded. Both jobs normally take their files from one pinned listing. The ledger still compares their plans,
-since the earlier job may belong to another run, or to a release that listed a local input again for each job.
+since the earlier job may belong to another run, or may have listed a local input on its own.
 """
 
 import itertools

@@ -191,7 +191,7 @@ def _list_generated_ids(run_url: str, records: Iterable[Mapping[str, Any]]) -> s
         if "generated_ids" in record:
             generated.update(record["generated_ids"])
         elif record.get("num_documents"):
-            # An earlier release did not record which ids matched, so all ids of that form count.
+            # This record does not say which ids matched, so all ids of that form count.
             generated |= select_generated_ids(run_url, record.get("ids", ()))
     return generated
 
@@ -316,7 +316,7 @@ def _checksum_line(data: bytes) -> bytes:
 def store_record(run_url: str, record: Mapping[str, Any]) -> None:
     """Store a removal's record.
 
-    Newer fields go into separate files next to it, since earlier releases reject unknown keys.
+    The record's format has fixed keys, so further fields go into separate files next to it.
     """
     record = dict(record)
     if anchors := record.pop("anchors", None):
@@ -326,7 +326,7 @@ def store_record(run_url: str, record: Mapping[str, Any]) -> None:
     for key, extension in _ID_FILES.items():
         ids_url = _locate_record(run_url, record["number"], extension)
         ids = record.pop(key, None)
-        # An empty list is written too, since a missing file means that an earlier release made the record.
+        # An empty list is written too, since a missing file means that these ids were not recorded.
         if ids is not None and record.get("ids"):
             storage.write_atomic(ids_url, storage.dump_json(ids))
         else:  # a killed command may have left the file of another record with this number

@@ -42,7 +42,7 @@ class TrainingStart:
 
 
 def read_starts(job_url: str) -> list[TrainingStart]:
-    """Return the recorded starts of a training job, oldest first. Earlier releases recorded none.
+    """Return the recorded starts of a training job, oldest first. A job may have recorded none.
 
     Raises:
         VersionError: a later release wrote the file.

@@ -171,7 +171,7 @@ def _predict_pretraining(job: Job, options: TrainerConfig, state: State, earlier
 
 def _predict_tuning(options: TuningConfig, extra: Mapping[str, Any], saved: SavedStep) -> _Course | None:
     recorded = extra["config"]
-    # The schedule counter has the values that the job chose for itself. Earlier releases did not save it.
+    # The schedule counter has the values that the job chose for itself. A checkpoint may lack it.
     chosen = {**recorded, **extra["counters"].get(SCHEDULE_COUNTER, {})}
     earlier_steps = chosen["num_steps"]
     if not earlier_steps:

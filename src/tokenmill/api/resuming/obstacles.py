@@ -128,7 +128,7 @@ def _is_same_file(planned: Piece, file: InputFile) -> bool:
     if has_tag(planned.version) and has_tag(file.version) and is_same_version(planned.version, file.version):
         return True  # `mv` and `cp -a` keep the modification time
     if planned.url == file.url or not storage.exists(planned.url):  # no earlier file is left to compare
-        return not has_tag(planned.version)  # a plan without a tag, as of release 0.8, has only the size
+        return not has_tag(planned.version)  # a plan without a tag has only the size
     starts = (0, file.num_bytes // 2, -_SAMPLE_BYTES)
     return all(_read_sample(planned.url, start) == _read_sample(file.url, start) for start in starts)
 

@@ -40,7 +40,7 @@ def remove_replaced(new: Path) -> None:
 def remove_unused(folder: Path) -> None:
     """Remove the cache files that were not used for ``MAX_UNUSED_DAYS``, checking at most once a day.
 
-    The sibling folders in which earlier releases kept their files are cleaned too.
+    The sibling folders of the cache's other layouts are cleaned too.
     """
     stamp = folder / "kernels.checked"
     with contextlib.suppress(OSError):

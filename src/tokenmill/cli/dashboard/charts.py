@@ -23,7 +23,7 @@ _MAX_IDLE_BYTES = 100_000_000
 _KEEP_SECONDS = 120.0
 """Seconds for which a growing curve is kept regardless of its size, since each poll needs it again."""
 _PARSE_SECONDS = 0.2
-"""Time limit in one request for parsing the JSON Lines curves of earlier releases.
+"""Time limit in one request for parsing the logged steps of a job without curve files.
 
 After it, the page shows the steps that have been read so far.
 """

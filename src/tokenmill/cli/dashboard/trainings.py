@@ -107,5 +107,5 @@ def has_curves(run: OpenRun, job: str) -> bool:
         folder = now.folder(job)
         return folder.job.layout == "gang" and bool(list_curve_files(folder.url) or list_step_files(folder))
 
-    # Early releases wrote no status, but their training jobs have logged steps.
+    # A training job that has written no status is recognised by its logged steps.
     return run.remember(("has curves", job), (now.stage(job), now.jobs[job].status.message), has_files)

@@ -81,29 +81,6 @@ class ProseLine:
         """Whether the line contains code, a table or a formula."""
         return len(self.pieces) > 1
 
-    # These two properties are part of the released API. ``Prose`` computes the same for all lines at once,
-    # which is faster.
-
-    @property
-    def masked(self) -> str:
-        """The line with each piece of code, table or formula replaced by a made-up word."""
-        if not self.has_spans:
-            return self.pieces[0]
-        pieces = self.pieces.copy()
-        pieces[1::2] = map(_stand_in, pieces[1::2])
-        return "".join(pieces)
-
-    @property
-    def is_prose(self) -> bool:
-        """Whether the line is prose.
-
-        It is not if it holds only code, tables or formulas, or is a short label such as "Output:" before
-        them.
-        """
-        if self.has_spans:
-            return any(map(_WORD.search, self.pieces[::2]))
-        return not self.is_lead_in or len(self.pieces[0].strip()) > _MAX_LABEL
-
 
 class Prose:
     """A document's text, divided into prose and spans of code, tables and formulas.

@@ -187,10 +187,9 @@ class SnapshotFinder:
     Args:
         archive: path of the archive.
         places: for each top-level name, the file or folder in the archive, from the archive's root ``/``.
-        linked: has no effect, and is kept for the programs that pass it.
     """
 
-    def __init__(self, archive: str, places: Mapping[str, str], linked: Sequence[str] = ()) -> None:
+    def __init__(self, archive: str, places: Mapping[str, str]) -> None:
         self._archive = archive
         self._places = places
         self._folder = ""  # the unpacked archive, once a module has been imported from it

@@ -44,7 +44,7 @@ from tokenmill.run_folder.changes import describe_changes
 from tokenmill.run_folder.jobs.job import Job
 
 _PROJECT_KEY = "."
-"""Key in a job's digests that marks them as covering its whole project. Releases up to 0.7 omit it."""
+"""Key in a job's digests that marks them as covering its whole project. Otherwise they cover only code."""
 _DOTTED_NAME = re.compile(r"(?<![\w./-])[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)+")
 _MAX_DOTTED_NAMES = 2000
 """Limit on the dotted names to resolve. Each costs a path search, and a data file may have very many."""
@@ -63,7 +63,7 @@ class ScriptCode:
         needed: the paths among ``files`` that an import or a dotted name leads to.
         digests: the digests of ``files`` and of the configs, by path relative to the working directory.
         notes: warnings for the user about files that are left out.
-        has_project_record: whether the job last recorded its whole project, which earlier releases did not.
+        has_project_record: whether the job last recorded its whole project, and not only its code.
     """
 
     def __init__(self, job: Job, history: ScriptHistory, projects: ProjectReader) -> None:
@@ -71,7 +71,7 @@ class ScriptCode:
         self._command = command
         self._working_dir = os.path.realpath(job.config["working_dir"])
 
-        # 1. Load the job's record. Earlier releases did not resolve links in the working directory's path.
+        # 1. Load the job's record. Only a project's record resolves links in the working directory's path.
         self._history = history
         self.has_project_record = _PROJECT_KEY in history.recorded
         base = self._working_dir if self.has_project_record else job.config["working_dir"]

@@ -3,7 +3,7 @@
 ``run``, ``resume`` and ``plan`` call ``follow_edits`` before they lay out a run. A job's identity, which
 names its folder, normally includes only the path of an input. ``run.json`` records the digest of the content
 that the path had first. Once the content differs, its new digest is added to the identities, so the jobs get
-new folders. A run without edits therefore has the same identities as in earlier releases, and undoing an edit
+new folders. A run without edits therefore has no digest in its identities, and undoing an edit
 brings the earlier results back. *Work* means whatever a job has stored so far, finished or not.
 
 ``model_digests`` defines the content of a model, and ``code_edits`` compares the code. Large data and remote
@@ -48,7 +48,7 @@ from tokenmill.run_folder.reading import (
 )
 
 _UNKNOWN = "unknown"
-"""Placeholder for the digest of content that an earlier release read without hashing it."""
+"""Placeholder for the digest of content that a run has read without recording its digest."""
 _KEEP_OPTION = "--keep-old-inputs"
 _NEW_OPTION = "--use-new-inputs"
 
@@ -193,7 +193,7 @@ class _Comparison:
         given = self._inputs[key]
         listing = self._listings[key]
         recorded_digest = self._find_recorded(key) or _UNKNOWN
-        # Earlier releases hashed a tokenizer or an adapter as data, and their runs continue to do so.
+        # A run that has recorded a tokenizer or an adapter as data continues to hash it that way.
         is_model = given.kind != "data" and recorded_digest.startswith((MODEL_PREFIX, _UNKNOWN))
         if not is_model or not all(map(storage.is_local, given.paths)):
             return digest_content(listing, self._url)

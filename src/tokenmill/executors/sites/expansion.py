@@ -6,7 +6,7 @@ The site loader and the batch script builder use this module, for two kinds of v
     paths       are expanded when the file is read, since they are checked and mounted before a job starts
 
 Jobs receive the environment variables that either kind refers to, so a controller job reads the file as the
-user's shell did. Site files from before 0.6.0 use plain dollar signs, so an unset name stays as text where
+user's shell did. A site file may also use plain dollar signs, so an unset name stays as text where
 text may be intended. Nothing is executed: ``$(...)`` and backticks are text.
 """
 

@@ -193,7 +193,7 @@ class Site:
         self._check_sections()
 
     def _adopt_cluster_flag(self) -> None:
-        """Move a flag that names one cluster to the key ``cluster``, which earlier releases did not have."""
+        """Move a flag that names one cluster to the key ``cluster``."""
         for flag in CLUSTER_FLAGS:
             name = self.flags.get(flag)
             if not name or not isinstance(name, str) or self.cluster not in ("", name):

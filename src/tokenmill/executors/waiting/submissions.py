@@ -95,7 +95,7 @@ class QueueAnswer(Protocol):
 
 def _build_submission(token: str, intent: Mapping[str, Any], url: str, *, is_controller: bool) -> Submission:
     """Return the submission that the record ``intent``, stored at ``url``, describes."""
-    # Records of earlier releases have no owner, so the file's owner is used.
+    # If the record names no owner, the file's owner is used.
     owner = intent.get("owner") or user_name(storage.local_path(url).stat().st_uid)
     return Submission(
         token=token,

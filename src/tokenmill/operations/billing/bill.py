@@ -104,7 +104,7 @@ def _add_unquoted(
 ) -> set[tuple[str, ...]]:
     """Add the hours that a bill lacks because some submissions did not record their resources (no quote).
 
-    Earlier releases stored no quotes, and by default sacct lists no GPUs. So each affected line is raised to
+    By default, sacct lists no GPUs either. So each affected line is raised to
     the GPU-hours of its tasks, and also to their core-hours unless its accounting is final. Returns the lines
     that were changed.
     """

@@ -35,7 +35,7 @@ class BilledSubmission:
     cluster: str
     job_ids: tuple[str, ...]
     quotes: tuple[Quote, ...]
-    """The resources and billing rates that were recorded at submission. Earlier releases recorded none."""
+    """The resources and billing rates that were recorded at submission, if any."""
     accounted: AccountedJobs | None = None
     accounted_at: float = 0.0
     is_final: bool = False

@@ -195,7 +195,7 @@ class CurveWriter:
         attempt: the attempt's name.
         first_step: the number of steps that are done when the attempt starts.
         records: the steps logged so far. They fill gaps in the curve files, which come from a lost file or
-            from a release that wrote no curves.
+            from an attempt that wrote no curves.
     """
 
     def __init__(

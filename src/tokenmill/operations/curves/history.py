@@ -67,7 +67,7 @@ class Curves:
 
         These losses are left out of the curve. Losses on different samples differ by more than late steps do,
         which would look like overfitting. Nothing is left out if the latest sample has only one point,
-        because an earlier release measured just its last step on a larger sample.
+        because a job may have measured just its last step on a larger sample.
         """
         # Samples are told apart by their size.
         sizes = self.column(HELDOUT_SAMPLE)

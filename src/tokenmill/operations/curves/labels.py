@@ -23,7 +23,7 @@ class MetricLabel:
     unit: str
     """The label of the y axis."""
     stored_title: str = ""
-    """The title under which earlier releases stored this plot. Empty if it was the same as ``title``."""
+    """The title of this plot among a job's stored figures. Empty if it is the same as ``title``."""
 
 
 METHOD_LABELS: Mapping[str, MetricLabel] = {

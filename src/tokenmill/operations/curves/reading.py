@@ -2,7 +2,7 @@
 
 The web UI, the report and sweeps read curves through ``CurveReader``. It normally reads the binary curve
 files. It falls back to the logged steps (``metrics.jsonl``, or the parts of it that were saved with
-checkpoints) in two cases. A job of an earlier release has no curve files. And a complete job may have damaged
+checkpoints) in two cases. A job may have written no curve files. And a complete job may have damaged
 curve files, since they are not written durably.
 """
 

@@ -1,7 +1,7 @@
 """Merge the two sources of training plots in a job's report entry.
 
 ``curves`` are drawn from the job's curve files. ``figures`` are plots that the job has stored itself, as
-custom trainers and earlier releases do. The report and the printed results use this module.
+custom trainers do. The report and the printed results use this module.
 """
 
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ def training_curves(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the plots of a training job, preferring those that are drawn from every step.
 
     Stored plots have only logged steps or means, which hide spikes. They still supply the held-out lines,
-    since the curve files of earlier releases lack the point before the first step.
+    since curve files may lack the point before the first step.
     """
     stored = {figure["title"]: figure for figure in job["figures"] if is_curve(job, figure)}
     figures: list[Mapping[str, Any]] = []

@@ -10,8 +10,8 @@ These passes run while a recipe is loaded. The earlier runs' signatures are used
 include the signatures of the duplicates that a run dropped, so a new document is dropped whenever a single
 run over all crawls would have matched it with an earlier document.
 
-To *sign* documents is to compute their MinHash signatures. A gang job that has not saved its signatures, as
-in the recipe ``documents`` before 0.8, still has the documents that it read. An added job signs them again.
+To *sign* documents is to compute their MinHash signatures. A gang job that has not saved its signatures still
+has the documents that it read. An added job signs them again.
 """
 
 import bisect
@@ -60,7 +60,7 @@ _HASH_OPTIONS = (
 )
 """The MinHash options that must be equal for signatures to be comparable."""
 _DEFAULT_HASH_BITS = 64
-"""The width of the hash functions in a job whose config omits it, as in all jobs before 0.8."""
+"""The width of the hash functions in a job whose config omits it."""
 _RESULT = re.compile(r"(.+):([\w-]+)\.(signatures|documents)")
 """Matches an output of a run: ``RUN:job.signatures`` or ``RUN:job.documents``."""
 _MAX_NAMED_FILES = 2000
@@ -309,7 +309,7 @@ def _list_tokenizer_jobs(run: _EarlierRun) -> list[JobFolder]:
 
 
 def _with_licence_headers(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str) -> RecipeDraft:
-    """Include licence headers in the signatures if all earlier runs did, as runs before 0.6.0 do.
+    """Include licence headers in the signatures if all earlier runs did.
 
     This applies only to shipped recipes, and not if the user has set ``skip_licence_headers``.
     """

@@ -2,8 +2,8 @@
 
 A short key is a full key with some of its parts left out, but not the last: ``seed`` and ``train.seed`` both
 match ``jobs.train.config.seed``. A short key that matches several keys is an error, with these exceptions.
-Inputs and the options of the budget take precedence over the options of jobs. Optional jobs, and some keys
-that later releases added, are ignored if that leaves one match.
+Inputs and the options of the budget take precedence over the options of jobs. Optional jobs are ignored if
+that leaves one match.
 
 >>> values = yaml_values.parse_yaml("inputs: {checkpoint: null, documents: null}", "example")
 >>> expand_overrides(values, ["documents=texts", "inputs.model=runs/base"])

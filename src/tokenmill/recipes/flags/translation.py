@@ -70,7 +70,7 @@ _RECIPE_NAME_BY_FLAG = {
 }
 """The recipe input or declared option that another tool's flag means, if the recipe has it."""
 _LATER_ALIASES = ("ngram", "scheduler")
-"""Aliases that earlier releases lacked, so a config key of the same name still takes precedence."""
+"""Aliases over which a config key of the same name takes precedence."""
 LATER_COMMAND_OPTIONS = ("after", "dependency", "requeue", "smoke-test")
 """Command options that were added after recipes could use these names. Such a recipe keeps its flag."""
 _VALUE_TRANSLATIONS = {**TRL_VALUES, "pp-schedule": {"1f1b": "1f1b", "gpipe": "afab"}}

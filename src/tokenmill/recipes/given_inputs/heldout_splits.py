@@ -138,7 +138,7 @@ def _find_heldout(draft: RecipeDraft, text: str) -> tuple[list[str], list[str]]:
 def _has_planned_files(run_url: str, text: str, paths: Sequence[str]) -> bool:
     """Return whether a job of a run has planned to read one of ``paths`` through the input path ``text``.
 
-    Earlier releases read all splits that a glob matched. Leaving some out now would repeat the run's jobs.
+    A stored plan may hold all splits that a glob matches. Leaving some out now would repeat the run's jobs.
     """
     location, _ = split_options(text)
     url = input_url(location) + text.removeprefix(location)

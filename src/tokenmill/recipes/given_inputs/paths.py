@@ -94,8 +94,7 @@ def _expand(value: Any, keys: values.Path, jobs: Jobs, place: Place) -> Any:
     if not isinstance(value, str) or not keys or not _holds_path(keys, jobs):
         return value
     if keys[0] in ("jobs", "new_tokens") and value.startswith("~/") and "$" not in value:
-        # Runs of earlier releases have such a path in their identities as it was typed, and ``storage`` can
-        # read it.
+        # Stored jobs have such a path in their identities as it was typed, and ``storage`` can read it.
         return value
     return expand_path(value, str(place))
 

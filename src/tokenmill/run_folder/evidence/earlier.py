@@ -1,10 +1,10 @@
-"""Parse values out of the messages and attempt names that released versions of tokenmill write.
+"""Parse values out of the messages and attempt names in a job's records.
 
-Three kinds of values exist only as text: the fields that records from before release 0.5.0 lack, the device
+Three kinds of values exist only as text: the fields of a record that has only a message, the device
 that custom jobs log as the documentation told them to, and the step in a training progress line, which is
 only displayed.
 
-The wording that this module matches is that of released code, and so must not change.
+The wording that this module matches is part of the stored format, and so must not change.
 """
 
 import re
@@ -14,7 +14,7 @@ from tokenmill.base.deferred import lazy_pattern
 
 MAX_SUMMARY_CHARACTERS = 400
 PEER_LOSS_PREFIX = "GangError: "
-"""The message prefix by which releases before 0.5.0 recognize a rank that only lost its peers."""
+"""The message prefix that marks a rank that only lost its peers."""
 OTHER_IMAGE_MESSAGE = "the container has another tokenmill than the driver"
 """The message that a driver searches for in a worker's output to detect a different release.
 

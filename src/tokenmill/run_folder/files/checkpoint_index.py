@@ -23,7 +23,7 @@ FORMAT_VERSION = 2
 IN_PLACE_VERSION = 3
 """Format version of an index that refers to external files (``sources``).
 
-Other indexes keep ``FORMAT_VERSION``, so that earlier releases can still read them.
+Other indexes keep ``FORMAT_VERSION``, so that a reader of that version can open them.
 """
 STORED_DTYPES = ("float64", "float32", "bfloat16", "float16", "int64")
 """The dtypes that the tensors of a checkpoint can have."""
@@ -271,7 +271,7 @@ def state_of(index: Mapping[str, Any]) -> State:
     state = State(**{key: index[key] for key in ("step", "consumed_tokens", "model", "extra")})
     if "config" in state.extra:
         state = replace(state, extra={**state.extra, "config": upgrade_options(state.extra["config"])})
-    # Some jobs of earlier releases copy a checkpoint's ``extra``, but not its carried tensors.
+    # A job may have copied a checkpoint's ``extra``, but not its carried tensors.
     return replace(state, extra=drop_unfounded_record(state.extra, index.get("tensors", ())))
 
 

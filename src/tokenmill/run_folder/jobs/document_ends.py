@@ -31,7 +31,7 @@ def _read_writer_option(job: Job, name: str) -> str:
 def declares_documents(job: Job) -> bool:
     """Return whether a job will write documents, by the ports that its entry has declared."""
     contents = job.kind.contents
-    if not contents:  # a custom entry need not declare its ports, and earlier releases recorded none
+    if not contents:  # a custom entry need not declare its ports, and a stored job may have none
         return "writer" in job.config and job.config.get("format") != "openai"
     content = contents.get(find_documents_port(job))
     return content == "documents" or (content == "unknown" and "writer" in job.config)

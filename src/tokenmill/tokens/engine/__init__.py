@@ -8,9 +8,7 @@ sample of its own input. ``translation`` adapts a tokenizer to it, ``added_token
 ``windows`` runs ``tokenizers`` in bounded memory.
 """
 
-import contextlib
 import functools
-import json
 import re
 import sys
 import textwrap
@@ -282,18 +280,6 @@ class FastEngine:
             self._encoder = self._renew()
             release_freed_memory()  # or else the freed cache would count as the base of the next budget
             self._start_budget()
-
-    @classmethod
-    def load(cls, tokenizer_json: bytes) -> "FastEngine | None":
-        """Load a ``tokenizer.json`` without its added tokens, or return None if ``gigatoken`` cannot.
-
-        This is the interface of early releases. ``load_translated`` supports more tokenizers.
-        """
-        config = json.loads(tokenizer_json) | {"added_tokens": [], "truncation": None, "padding": None}
-        renew = functools.partial(_make_encoder, json.dumps(config).encode())
-        with contextlib.suppress(ImportError, ValueError):
-            return cls(renew(), renew)
-        return None
 
     @classmethod
     def load_translated(cls, tokenizer_json: bytes, backend: Any) -> "FastEngine":

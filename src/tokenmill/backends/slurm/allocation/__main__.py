@@ -43,7 +43,7 @@ class _GroupExecutor(AllocationExecutor):
         super().__init__(build(Site, record["site"], "allocation.json"))
         self.held = HeldAllocation(self.site, NodeSize(**record["node"]))
         self._token = record["token"]
-        self._cpus: Mapping[str, int] = record.get("cpus", {})  # earlier releases record none
+        self._cpus: Mapping[str, int] = record.get("cpus", {})  # the key is optional
         # Only SLURM ends this driver, and its KillWait or GraceTime may leave the time for a checkpoint.
         self._gang_grace_seconds = max(self._gang_grace_seconds, self.site.signal_seconds)
 

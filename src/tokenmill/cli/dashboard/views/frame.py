@@ -76,7 +76,7 @@ def render_view(catalog: RunCatalog, query: Query) -> dict[str, Any]:
 
 
 def _redact(part: Html, run: OpenRun) -> Html:
-    """Redact a run's secrets in the text between HTML tags. Records of earlier releases may hold some."""
+    """Redact a run's secrets in the text between HTML tags. A stored record may hold some."""
     if run.redactor.text(part) == part:
         return part
     return Html(re.sub(r"(?<=>)[^<]+", lambda match: run.redactor.text(match[0]), part))
