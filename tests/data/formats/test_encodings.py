@@ -1,6 +1,6 @@
 import pytest
 
-from tokenmill.data.text.encodings import decode_html
+from tokenmill.data.text.encodings import decode_html, recode_html
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,13 @@ def test_decode_html_picks_the_right_charset(
     found, used = decode_html(payload, charset)
     assert text in found
     assert encoding is None or used == encoding
+
+
+@pytest.mark.parametrize(("control", "kept"), [("\0", ""), ("\x1b", "\x1b")])
+def test_utf8_page_with_a_control_character_stays_utf8(control: str, kept: str) -> None:
+    payload = f"Zoë{control}".encode()
+    assert decode_html(payload, "iso-8859-1") == (f"Zoë{kept}", "utf-8")
+    assert recode_html(payload, "iso-8859-1") == (f"Zoë{kept}".encode(), "utf-8")
 
 
 TEXTS = {

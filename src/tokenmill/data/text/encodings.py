@@ -13,11 +13,12 @@ from tokenmill.base.extras import optional
 def decode_html(payload: bytes, charset: str | None) -> tuple[str, str]:
     """Decode a web page, and return its text and Python's name of its encoding.
 
-    ``charset`` is the encoding that the server declared. Undecodable bytes become U+FFFD.
+    ``charset`` is the encoding that the server declared. Undecodable bytes become U+FFFD, and NUL is removed.
     """
     text = _read_utf8(payload)
     if text is not None:
-        return text.removeprefix("\ufeff"), "utf-8"
+        text = text.removeprefix("\ufeff")
+        return text.replace("\0", "") if b"\0" in payload else text, "utf-8"  # bytes are faster to search
     w3lib = optional("w3lib.encoding", "decoding web pages that are not UTF-8")
     content_type = f"text/html; charset={charset}" if charset else None
     encoding, decoded = w3lib.html_to_unicode(content_type, payload)
@@ -27,7 +28,7 @@ def decode_html(payload: bytes, charset: str | None) -> tuple[str, str]:
 def recode_html(payload: bytes, charset: str | None) -> tuple[bytes, str]:
     """Like ``decode_html``, but return the text as UTF-8 bytes. A page in UTF-8 is not copied."""
     if _read_utf8(payload) is not None:
-        return payload.removeprefix(codecs.BOM_UTF8), "utf-8"
+        return payload.removeprefix(codecs.BOM_UTF8).replace(b"\0", b""), "utf-8"
     text, encoding = decode_html(payload, charset)
     return text.encode(), encoding
 
@@ -37,7 +38,8 @@ def _read_utf8(payload: bytes) -> str | None:
 
     Such a page may declare another encoding, since people who save a page as UTF-8 leave its tags alone.
     """
-    if b"\0" in payload or b"\x1b" in payload:  # the bytes of UTF-16 and ISO-2022 can be valid UTF-8 too
+    # UTF-16 and ISO-2022 can look like ASCII with NUL or ESC, which is valid UTF-8 too.
+    if payload.isascii() and (b"\0" in payload or b"\x1b" in payload):
         return None
     try:
         return payload.decode()
