@@ -7,6 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from tokenmill.operations.alerts import webhook
 from tokenmill.storage.web import WebStore
 from tokenmill.storage.web_client import Access, WebClient
 
@@ -32,6 +33,10 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Encoding", "gzip")
         self.end_headers()
         self.wfile.write(BODY[first : last + 1])
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.do_GET()
 
 
 @pytest.fixture
@@ -65,6 +70,12 @@ def test_idle_connection_that_the_server_ends_costs_no_retry(server):
     client = WebClient(sleep=pytest.fail)
     assert [client.read(server.url, Access(), "a")[0] for _ in range(2)] == [BODY] * 2
     assert len(server.ports) == 3
+
+
+def test_webhook_keeps_no_connection_between_messages(server):
+    for _ in range(2):
+        webhook.post(webhook.parse_url(server.url), b"{}", 60)
+    assert len(set(server.ports)) == 2
 
 
 def test_netrc_neither_replaces_nor_adds_a_login(server, tmp_path, monkeypatch):

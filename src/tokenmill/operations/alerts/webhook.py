@@ -79,7 +79,8 @@ def post(url: SplitResult, body: bytes, timeout_seconds: float) -> None:
         RejectionError: the server rejects the message, or redirects to an address that is not trusted.
         OSError: a retry may succeed.
     """
-    headers = {"Content-Type": "application/json; charset=utf-8"}
+    # Messages are hours apart. A firewall drops an idle connection silently, so that its next use times out.
+    headers = {"Content-Type": "application/json; charset=utf-8", "Connection": "close"}
     if url.username is not None:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers["Authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
