@@ -240,13 +240,13 @@ class ReadContext:
     @functools.cached_property
     def keeps_rows(self) -> bool:
         """Whether documents need a ``RowLayout``, because their original rows will be written out again."""
-        is_wanted = self._reads_text_rows and (self.account.keeps_rows())
+        is_wanted = self._reads_text_rows and self.account.keeps_rows()
         return is_wanted or self.returns_table
 
     @functools.cached_property
     def returns_table(self) -> bool:
         """Whether the job outputs the user's own table, so that rows without text are documents too."""
-        return self._reads_text_rows and (self.account.returns_table())
+        return self._reads_text_rows and self.account.returns_table()
 
     @functools.cached_property
     def may_have_conversations(self) -> bool:
