@@ -43,6 +43,11 @@ def restart_mismatched_jobs(nodes: Mapping[str, Node], *, has_consent: bool) -> 
             got="; ".join(f"job {jobs[url].name}: {reason}" for url, reason in restarts.items()),
             fix="to discard their finished shards, add --use-new-inputs (in Python: use_new_inputs=True)",
         )
+    # A job without finished shards has nothing to lose, but its plan names the files that are discarded.
+    for url, folder in folders.items():
+        reads_restarted_job = url in jobs and not restarts.keys().isdisjoint(jobs[url].parents)
+        if reads_restarted_job and not jobs[url].has_work and folder.num_shards() is not None:
+            folder.discard_work()
     # The last job goes first, so that the cause of the restarts remains until all others are discarded.
     for url, reason in reversed(restarts.items()):
         _log.warning("job %s starts again: %s", jobs[url].name, reason)
