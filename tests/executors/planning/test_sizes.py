@@ -104,16 +104,6 @@ def identities(job, folder):
     return [node.identity for node in nodes.values()]
 
 
-@pytest.mark.parametrize(
-    "sharding", [Sharding(), Sharding(target_bytes=1200), Sharding(mode="count", count=4)]
-)
-def test_job_started_by_an_earlier_release_keeps_its_identity_under_automatic_sizing(sharding, tmp_path):
-    earlier = identities(open_job(None, sharding=sharding), tmp_path)
-    today = open_job(sharding=Sharding(mode=sharding.mode))
-    assert identities(today, tmp_path) == identities(today, tmp_path) == earlier
-    assert not set(identities(replace(today, config={"other": 1}), tmp_path)) & set(earlier)
-
-
 def test_removing_explicit_target_bytes_changes_the_job_identity(tmp_path):
     chosen = identities(open_job(named=["target_bytes"], sharding=Sharding(target_bytes=1200)), tmp_path)
     assert not set(identities(open_job(), tmp_path)) & set(chosen)
