@@ -22,7 +22,7 @@ from tokenmill.executors.references.finder import HOME, use_input_home
 from tokenmill.migrations.written_options import upgrade_overrides, upgrade_recipe_text
 from tokenmill.recipes.draft import is_shipped
 from tokenmill.recipes.flags.short_keys import preview_overrides
-from tokenmill.recipes.for_run import RecipeCommand, load_command
+from tokenmill.recipes.for_run import GivenRecipe, load_command
 from tokenmill.recipes.given_inputs.paths import expand_override_paths, pin_paths
 from tokenmill.recipes.loading import describe_conflicts
 from tokenmill.run_folder.files.paths import find_run, is_run
@@ -113,18 +113,18 @@ def load_for_run(
 ) -> Recipe:
     """Load a recipe for a run folder, given its saved command. See ``recipes.for_run.load_command``."""
 
-    def read_saved() -> RecipeCommand | None:
+    def read_saved() -> GivenRecipe | None:
         if not storage.exists(storage.join(run_dir, COMMAND_JSON)):
             return None
         saved = read_command(run_dir)
-        return RecipeCommand(
+        return GivenRecipe(
             values=_read_values(saved),
             overrides=yaml_values.parse_overrides(saved.overrides),
             working_dir=saved.working_dir,
         )
 
     values = yaml_values.load_yaml(recipes.find_recipe(path))
-    typed = RecipeCommand(values=values, overrides=yaml_values.parse_overrides(overrides))
+    typed = GivenRecipe(values=values, overrides=yaml_values.parse_overrides(overrides))
     return load_command(typed, run_dir, read_saved, may_omit_robots=may_omit_robots)
 
 

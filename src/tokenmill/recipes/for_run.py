@@ -46,7 +46,7 @@ _find_loaded_commit = functools.cache(find_commit)  # a later git checkout does 
 
 
 @dataclass(frozen=True, kw_only=True)
-class RecipeCommand:
+class GivenRecipe:
     """A recipe file and the overrides of a command."""
 
     values: yaml_values.Values
@@ -56,9 +56,9 @@ class RecipeCommand:
 
 
 def load_command(
-    typed: RecipeCommand,
+    typed: GivenRecipe,
     run_dir: str,
-    read_saved: Callable[[], RecipeCommand | None],
+    read_saved: Callable[[], GivenRecipe | None],
     *,
     may_omit_robots: bool = True,
 ) -> Recipe:
@@ -158,8 +158,8 @@ def _read_choices(run_url: str) -> RunChoices:
 
 
 def _load_with_kept_jobs(
-    typed: RecipeCommand,
-    saved: RecipeCommand | None,
+    typed: GivenRecipe,
+    saved: GivenRecipe | None,
     run_url: str,
     choices: RunChoices,
     may_omit_robots: bool,
@@ -189,7 +189,7 @@ def _load_with_kept_jobs(
     return recipe, loaded
 
 
-def _make_loadable(command: RecipeCommand, run_url: str, choices: RunChoices) -> kept_jobs.LoadableCommand:
+def _make_loadable(command: GivenRecipe, run_url: str, choices: RunChoices) -> kept_jobs.LoadableCommand:
     def load(overrides: Sequence[yaml_values.Override]) -> Recipe:
         with contextlib.chdir(command.working_dir if os.access(command.working_dir, os.X_OK) else "."):
             return _load_with_choices(
@@ -200,7 +200,7 @@ def _make_loadable(command: RecipeCommand, run_url: str, choices: RunChoices) ->
 
 
 def _load_with_choices(
-    command: RecipeCommand, run_url: str, choices: RunChoices, *, may_omit_robots: bool
+    command: GivenRecipe, run_url: str, choices: RunChoices, *, may_omit_robots: bool
 ) -> Recipe:
     """Load a recipe with today's defaults, and apply the run's recorded choices."""
     overrides = command.overrides
