@@ -115,6 +115,9 @@ def _explain_restart(key: str, jobs: Mapping[str, JobWork], restarts: Set[str]) 
     if job.role not in (*KEY_ROLES, "dedup_filter"):
         return ""
     is_used = job.is_pending or any(key in _list_key_jobs(other, jobs) for other in running)
+    # A finished filter follows its keys, unless that would cost the work of the jobs that have read it.
+    if job.role == "dedup_filter" and job.has_outdated_work and not restarts.isdisjoint(job.table_writers):
+        is_used = is_used or not any(other.has_work for other in jobs.values() if key in other.parents)
     return _explain_key_restart(job, jobs, restarts) if is_used else _explain_stale_keys(job, restarts)
 
 
