@@ -10,14 +10,13 @@ from tools.null_cuda.cases import Rows, case, same_as_cpu
 from tools.null_cuda.device import counting
 from torch import Tensor
 
-from tokenmill.kernels import attention as kernels
 from tokenmill.kernels.attention import ScoreOptions, attention
-from tokenmill.kernels.attention_masks import Mask, SlidingWindow, packed_sequences
+from tokenmill.kernels.attention_masks import Mask, SlidingWindow, document_spans, packed_sequences
 from tokenmill.kernels.jit import triton_kernels
 
 
 def _documents(size: int, device: torch.device) -> Mask:
-    return kernels.document_spans(torch.arange(size, device=device)[None] // (size // 3))
+    return document_spans(torch.arange(size, device=device)[None] // (size // 3))
 
 
 MASKS: Mapping[str, tuple[int, Callable[[int, torch.device], Mask]]] = {
