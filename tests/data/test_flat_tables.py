@@ -432,6 +432,11 @@ def test_resume_writes_the_output_file_of_the_interrupted_run_unless_it_is_a_cop
     assert load("out.jsonl") == rows
     assert "as an input" in invoke(f"run dedup --data out.jsonl --run-dir a {flags}", code=1)
 
+    # A file with the bytes that the run would write needs no record.
+    shutil.rmtree("a/output_files")
+    invoke(f"resume a {flags}")
+    assert load("out.jsonl") == rows
+
     # An edited output file is not overwritten.
     file.write_text("edited")
     assert "already exists" in invoke("resume a", code=1)

@@ -109,6 +109,17 @@ def test_crawl_already_read_in_full_by_earlier_runs_is_rejected(folder):
         load(folder, folder / "three", f"inputs.crawl={folder}/crawl/*.jsonl")
 
 
+@pytest.mark.not_quick
+def test_file_that_an_earlier_run_skipped_for_its_encoding_is_tried_again(folder, tmp_path):
+    (tmp_path / "in").mkdir()
+    for name, encoding in {"a": "utf-8", "b": "utf-8", "c": "utf-16-le"}.items():
+        (tmp_path / f"in/{name}.txt").write_text(story(name, "end"), encoding=encoding)
+    crawl = f"inputs.crawl={tmp_path}/in"
+    tokenmill.run(folder / "corpus.yaml", tmp_path / "first", [crawl], executor="local")
+    [path] = load(folder, tmp_path / "first", crawl).inputs["crawl"]
+    assert path.startswith(f"{tmp_path}/in/c.txt")
+
+
 def test_chained_runs_reuse_the_tokenizer_of_the_first_run(folder):
     outputs = [folders_of(str(folder / name))["tokenizer"].manifest()["outputs"] for name in CRAWLS]
     checksums = [

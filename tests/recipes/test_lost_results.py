@@ -3,9 +3,11 @@
 import json
 
 import pytest
+from typer.testing import CliRunner
 
 import tokenmill
 from tokenmill.backends.local import LocalExecutor
+from tokenmill.cli import app
 from tokenmill.errors import InputError
 from tokenmill.operations.explain import explain_run
 from tokenmill.operations.report_sections.protection import refuse_unchecked_code
@@ -75,7 +77,14 @@ def test_folder_with_many_unreadable_documents_fails_until_the_loss_is_accepted(
 
     with pytest.raises(InputError, match=r"(?s)3 of 10 files.*4 damaged.*read.tolerance.lost_files=true"):
         run()
+    repeat = ["repeat", str(tmp_path / "run"), "--executor=local", "--run-dir"]
+    refused = CliRunner().invoke(app, [*repeat, str(tmp_path / "refused")])
+    assert refused.exit_code == 1
+    assert "--reuse read" in refused.stderr
     run("jobs.read.tolerance.lost_files=true")
+    accepted = CliRunner().invoke(app, [*repeat, str(tmp_path / "accepted")])
+    assert accepted.exit_code == 0
+    assert "warning: read skipped" in accepted.stderr
 
 
 @pytest.mark.parametrize(

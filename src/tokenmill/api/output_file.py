@@ -8,7 +8,7 @@ import contextlib
 import functools
 import os
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from tokenmill import storage
@@ -30,13 +30,15 @@ from tokenmill.data.flat_tables.writing import FORMATS, SHEET_FORMATS, find_form
 from tokenmill.data.formats.column_types import FIXED
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import has_rows, read_column_names
-from tokenmill.errors import ConfigError, TokenmillError
+from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
 from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.output_files import (
     DOCUMENTS,
     prepare_replacing,
+    record_content,
     record_output_file,
     refuse_other_data,
 )
@@ -56,12 +58,22 @@ One process joins the parts and could not keep up with more. The command may als
 """
 
 
-def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: bool = False) -> None:
+class _ComparedError(Exception):
+    """Discards a table that was written only to learn its hash."""
+
+
+def check_output_file(
+    recipe: Recipe, run_dir: str, path: str, *, is_detached: bool = False, keeps_columns: bool = False
+) -> None:
     """Raise ConfigError unless the file can be written once the run is complete."""
     where = f"--output {shlex.quote(path)}"
     _check_documents(recipe, run_dir, path, where)
     check_table_file(path, "--output")
-    refuse_other_data(run_dir, path, DOCUMENTS)
+    try:
+        refuse_other_data(run_dir, path, DOCUMENTS)
+    except InputError:
+        _adopt_equal_file(run_dir, path, keeps_columns=keeps_columns)
+        refuse_other_data(run_dir, path, DOCUMENTS)
     if storage.exists(path) and _is_input(recipe, path):
         raise ConfigError(
             "the file already exists, and the run would read it as an input",
@@ -78,6 +90,24 @@ def check_output_file(recipe: Recipe, run_dir: str, path: str, *, is_detached: b
             where=where,
             fix=fix,
         )
+
+
+def _adopt_equal_file(run_dir: str, path: str, *, keeps_columns: bool) -> None:
+    """Record an existing file as the run's own if it has the very bytes that the run would write.
+
+    The file is not changed. Nothing is recorded unless the run's final documents are complete.
+    """
+    url = storage.absolute(path)
+    if not is_run(storage.absolute(run_dir)) or storage.list_names(url):
+        return
+
+    def compare(sha256: str) -> None:
+        if sha256 == storage.sha256_of(url):
+            record_content(run_dir, DOCUMENTS, sha256)
+        raise _ComparedError
+
+    with contextlib.suppress(_ComparedError, TokenmillError, OSError):
+        _write_documents(run_dir, path, compare, keeps_columns=keeps_columns)
 
 
 def _is_input(recipe: Recipe, path: str) -> bool:
@@ -145,6 +175,13 @@ def write_output_file(run_dir: str, path: str, *, keeps_columns: bool = False) -
     """
     before_renaming = functools.partial(prepare_replacing, run_dir, path, DOCUMENTS)
     record_output_file(run_dir, path)
+    return _write_documents(run_dir, path, before_renaming, keeps_columns=keeps_columns)
+
+
+def _write_documents(
+    run_dir: str, path: str, before_renaming: Callable[[str], None], *, keeps_columns: bool
+) -> tuple[int, list[str]]:
+    """Write the table of a run's documents. ``before_renaming`` gets its hash, and may discard it."""
     pieces = find_pieces([run_dir])
     file_format = find_format(path)
     has_own_columns = keeps_columns or file_format in SHEET_FORMATS

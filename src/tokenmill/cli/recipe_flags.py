@@ -101,7 +101,9 @@ class SplitLine:
             from tokenmill.api.output_file import check_output_file  # deferred: it imports all readers
 
             self.output_file = expand_local_path(self.output_file, "--output")
-            check_output_file(recipe, run_dir, self.output_file, is_detached=is_detached)
+            check_output_file(
+                recipe, run_dir, self.output_file, is_detached=is_detached, keeps_columns=self.keeps_columns
+            )
 
     def build_output_request(self) -> OutputRequest | None:
         """Return the ``--output FILE`` request that the run saves, or None if there is no such option."""

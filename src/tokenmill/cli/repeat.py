@@ -24,6 +24,7 @@ from tokenmill.executors.control.trust import confirm_remote_modules, confirm_ru
 from tokenmill.executors.frozen.job_code import CodeFinder
 from tokenmill.executors.frozen.snapshot import site_folders
 from tokenmill.operations import repeating
+from tokenmill.operations.report_sections.run_warnings import list_warnings
 from tokenmill.operations.tables import print_table
 from tokenmill.recipes.repetition import load_repetition
 from tokenmill.run_folder.changes import describe_changes, find_input_changes
@@ -109,6 +110,15 @@ def repeat(
         start_run(run, manner, placement, telling, output)
     if not manner.dry_run:
         _show_comparison(run_url, new_url, output)
+        _print_warnings(new_url)
+
+
+def _print_warnings(new_url: str) -> None:
+    """Print the warnings of the repetition's jobs, which its report lists."""
+    report_url = storage.join(new_url, "report.json")
+    if storage.exists(report_url):
+        for text in list_warnings(storage.read_json(report_url)):
+            print(f"warning: {text}", file=sys.stderr)
 
 
 def _load_recipe(run_url: str, new_url: str, manner: RepeatOptions) -> Recipe:

@@ -208,8 +208,14 @@ def _write_output(run: RecipeRun, output: Output) -> None:
     # A detached command cannot wait for the documents, and a copy must not replace the original's file.
     if earlier := read_output_request(run.run_dir):
         command = shlex.join(["tokenmill", "resume", run.run_dir, *earlier.words()])
+        if earlier.belongs_to(run.run_dir):
+            reason = "the run is detached"
+        elif earlier.run_url:
+            reason = f"it was requested in another run folder, {earlier.run_url}"
+        else:
+            reason = "the run has not recorded in which run folder it was requested"
         print_warning(
-            f"warning: {earlier.path} is not written, since the run is detached or may be a copy. "
+            f"warning: {earlier.path} is not written, since {reason}. "
             f"To write it, run this command: {command}"
         )
 

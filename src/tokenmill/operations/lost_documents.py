@@ -12,13 +12,13 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.config.yaml_values import parse_overrides
-from tokenmill.errors import InputError
+from tokenmill.errors import FOR_ONE_JOB, InputError
 from tokenmill.executors.run_state import JobStatus
 from tokenmill.operations.funnel import list_configured_blocks
 from tokenmill.operations.language_warnings import refuse_lost_languages
 from tokenmill.operations.report_sections.protection import refuse_unchecked_blocklists, refuse_unchecked_code
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.reading import read_run
+from tokenmill.run_folder.reading import list_originals, read_run
 from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.task.document_watch import FILE_TYPES_TITLE, LOST_FILES_COUNTER
 from tokenmill.storage.names import COMMAND_JSON
@@ -60,13 +60,16 @@ def find_loss(status: JobStatus) -> InputError | None:
 
     Many files of a folder may have been unreadable, a filter may have dropped most documents by mistake, or a
     condition or a protective filter may have had nothing to check. A run without a saved command, such as a
-    pilot, always passes, since it has no flags that could accept a loss.
+    pilot, always passes, since it has no flags that could accept a loss. A repetition is checked with
+    the command of its original.
     """
     if not any(sign in name for name in status.counters for sign in _SIGNS_OF_LOSS):
         return None
     folder = JobFolder(status.folder)
-    command_url = storage.join(folder.run_url, COMMAND_JSON)
-    if not storage.exists(command_url):
+    originals = list_originals(folder.run_url)
+    command_urls = (storage.join(url, COMMAND_JSON) for url in (folder.run_url, *originals))
+    command_url = next(filter(storage.exists, command_urls), None)
+    if command_url is None:
         return None
     overrides = parse_overrides(storage.read_json(command_url)["overrides"])
     run = read_run(folder.run_url)
@@ -82,6 +85,12 @@ def find_loss(status: JobStatus) -> InputError | None:
         refuse_unchecked_blocklists(report)
         refuse_unchecked_code(report)
     except InputError as error:
+        if originals:
+            error.fill(
+                error.fix,
+                f"{error.fix}. Other options need a new `tokenmill run`, since a repetition keeps those of "
+                f"its original; to use the original's result: tokenmill repeat RUN --reuse {status.name}",
+            )
         return error
     return None
 
@@ -103,12 +112,18 @@ def _refuse_unreadable_files(job: str, folder: JobFolder) -> None:
     num_files = num_read + unreadable.total()
     max_unreadable = max(int(_MAX_UNREADABLE_SHARE * num_files), min(_MAX_STRAY_FILES, num_files // 2))
     if unreadable.total() > max_unreadable:
+        encoding_fix = ""
+        if "unknown_encoding" in unreadable:
+            encoding_fix = (
+                f"name the encoding of the files that are not UTF-8: --encoding NAME{FOR_ONE_JOB}"
+                f"--set jobs.{job}.config.reader.encoding=NAME; or "
+            )
         raise InputError(
             "too many input files that should hold text cannot be read",
             where=f"job {job}",
             expected=f"at most {max_unreadable:,} of {num_files:,} files",
             got=", ".join(f"{count:,} {reason}" for reason, count in unreadable.most_common()),
-            fix="repair the files that the job's logs name, or continue without them: "
+            fix=f"{encoding_fix}repair the files that the job's logs name, or continue without them: "
             f"--set jobs.{job}.tolerance.lost_files=true",
         )
 

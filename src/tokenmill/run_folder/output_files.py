@@ -74,8 +74,13 @@ def prepare_replacing(run_dir: str, path: str, kind: OutputKind, sha256: str) ->
 
     The user may have made or edited the file during the run.
     """
-    storage.write_atomic(_locate_hash(storage.absolute(run_dir), sha256, kind), b"")
+    record_content(run_dir, kind, sha256)
     refuse_other_data(run_dir, path, kind)
+
+
+def record_content(run_dir: str, kind: OutputKind, sha256: str) -> None:
+    """Record the hash of a table that the run produces, so that a file with these bytes may be replaced."""
+    storage.write_atomic(_locate_hash(storage.absolute(run_dir), sha256, kind), b"")
 
 
 def _is_replaceable(run_url: str, url: str, kind: OutputKind) -> bool:

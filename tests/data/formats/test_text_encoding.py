@@ -117,6 +117,19 @@ def test_wide_characters_without_a_byte_order_mark_need_their_encoding_named(
     assert document.text == RUSSIAN[0]
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "UTF-16BE", "utf-32-le"])
+def test_wide_encoding_reads_a_cjk_line_but_refuses_a_file_without_zero_bytes(
+    tmp_path: Path, whole: Whole, encoding: str
+) -> None:
+    path = tmp_path / "a.txt"
+    path.write_bytes("漁船は朝に出ます。\n".encode(encoding))
+    [document] = read_documents(whole(path), ReaderConfig(encoding=encoding))
+    assert document.text == "漁船は朝に出ます。"
+    path.write_bytes(lines(LATIN).encode("cp1252"))
+    with pytest.raises(FormatError, match=r"(?s)a\.txt.*--encoding cp1252"):
+        list(read_documents(whole(path), ReaderConfig(encoding=encoding)))
+
+
 @pytest.mark.parametrize("pack", [bz2.compress, lzma.compress])
 def test_truncated_or_damaged_compressed_stream_is_counted_and_fails_the_job(
     tmp_path: Path, whole: Whole, pack: Callable[[bytes], bytes]

@@ -9,6 +9,7 @@ import re
 from typing import Any
 
 from tokenmill.data.formats.account import Account
+from tokenmill.data.formats.text_encoding import is_wide_encoding
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -37,7 +38,7 @@ def _repair_text(text: str, encoding: str, account: Account) -> str:
     except UnicodeEncodeError:
         # Some surrogate does not stand for an invalid byte, so it is half of a UTF-16 pair.
         return _join_surrogates(text, account)
-    if encoding:
+    if encoding and not is_wide_encoding(encoding):
         decoded = data.decode(encoding, "replace")
         if "\ufffd" in decoded:
             account.note("replaced_bytes")

@@ -104,6 +104,7 @@ def form_of(head: bytes, encoding: str = "", url: str = "") -> TextForm:
     Raises:
         OtherEncodingError: the file ``url`` has the zero bytes of UTF-16 or UTF-32, but neither a byte order
             mark nor ``encoding`` says which. Such bytes can be valid UTF-8, so no later check would notice.
+            Or ``encoding`` is UTF-16 or UTF-32, but the file has no zero byte, not even for a line end.
     """
     mark, name = find_byte_order_mark(head)
     if not name and _has_wide_characters(head):
@@ -112,6 +113,8 @@ def form_of(head: bytes, encoding: str = "", url: str = "") -> TextForm:
             raise OtherEncodingError.for_files(url, "utf-16-le")
     if not name:
         name = "utf-8" if not encoding or _is_utf8(head) else encoding
+        if b"\0" not in head and is_wide_encoding(name):
+            raise OtherEncodingError.for_files(url)
     try:
         text = (
             head if name == "utf-8" else codecs.getincrementaldecoder(name)("replace").decode(head).encode()
@@ -121,6 +124,11 @@ def form_of(head: bytes, encoding: str = "", url: str = "") -> TextForm:
     first_end = _LINE_END.search(text)
     ends_with_cr = first_end is not None and first_end[0] == b"\r"
     return TextForm(encoding=name, mark_bytes=len(mark), ends_with_cr=ends_with_cr)
+
+
+def is_wide_encoding(encoding: str) -> bool:
+    """Return whether a name stands for UTF-16 or UTF-32, which would garble a text without zero bytes."""
+    return bool(encoding) and codecs.lookup(encoding).name.startswith(("utf-16", "utf-32"))
 
 
 def _has_wide_characters(head: bytes) -> bool:

@@ -7,6 +7,7 @@ import io
 import tokenize
 
 from tokenmill.data.document import Document
+from tokenmill.data.formats.text_encoding import is_wide_encoding
 from tokenmill.data.source_files.licence_scope import find_file_licence
 from tokenmill.data.source_files.notebooks import convert_notebook
 from tokenmill.data.source_files.origin import detect_language, is_generated, is_vendored
@@ -33,7 +34,7 @@ def decode_file(data: bytes, encoding: str = "") -> tuple[str, str]:
         return "", "binary"
     else:
         # The empty name means the encoding that the file declares, as in "# coding: latin-1".
-        candidates = ["utf-8-sig", "", encoding]
+        candidates = ["utf-8-sig", ""] if is_wide_encoding(encoding) else ["utf-8-sig", "", encoding]
     for name in candidates:
         try:
             codec = name or tokenize.detect_encoding(io.BytesIO(data).readline)[0]

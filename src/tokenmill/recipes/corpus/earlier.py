@@ -42,7 +42,9 @@ from tokenmill.run_folder.listing.input_files import short_names
 from tokenmill.run_folder.listing.locations import list_input
 from tokenmill.run_folder.listing.options import split_options
 from tokenmill.run_folder.reading import folders_of, read_run
+from tokenmill.run_folder.reporting.units import counted
 from tokenmill.run_folder.source_files import list_source_files
+from tokenmill.run_folder.task.document_watch import LOST_FILES_COUNTER, LOST_FILES_TITLE, shorten
 from tokenmill.storage.paths import plain_url
 
 INPUT = "earlier"
@@ -63,6 +65,8 @@ _DEFAULT_HASH_BITS = 64
 """The width of the hash functions in a job whose config omits it."""
 _RESULT = re.compile(r"(.+):([\w-]+)\.(signatures|documents)")
 """Matches an output of a run: ``RUN:job.signatures`` or ``RUN:job.documents``."""
+_RETRIED_FILE = re.compile(r"(.+): (?:unknown_encoding|no_permission)(?: .*)?")
+"""Matches a report's note on a skipped file that another run may read, although it is unchanged."""
 _MAX_NAMED_FILES = 2000
 """The most new files that are listed one by one in place of a crawl.
 
@@ -450,6 +454,7 @@ def _without_read_files(draft: RecipeDraft, source: str, runs: Sequence[_Earlier
     new_files = [file.url for file in files if not _was_read(file, versions_by_run)]
     if len(new_files) == len(files):
         return draft
+    _warn_of_unread_files(runs)
     if not new_files and all(files_by_path):
         raise InputError(
             "the earlier runs have already read all files of this input",
@@ -580,8 +585,33 @@ def _list_read_files(run: _EarlierRun) -> dict[str, str]:
         is_reader = "reader" in job.config and source is not None and not source.folder
         if is_reader and not job.sharding.sample and folder.manifest() is not None:
             pieces = (piece for shard in folder.plan() for piece in shard.inputs[key])
+            retried = set(_list_retried_names(folder))
+            if retried:
+                pieces = (piece for piece in pieces if shorten(piece.name) not in retried)
             read |= {piece.url: piece.version for piece in pieces if piece.version}
     return read
+
+
+def _list_retried_names(folder: JobFolder) -> list[str]:
+    """Return the files that a job has skipped for their encoding or permissions, as its report names them."""
+    figures = (folder.manifest() or {}).get("figures", [])
+    notes = (row[0] for figure in figures if figure["title"] == LOST_FILES_TITLE for row in figure["rows"])
+    return [match[1] for note in notes if (match := _RETRIED_FILE.fullmatch(note))]
+
+
+def _warn_of_unread_files(runs: Sequence[_EarlierRun]) -> None:
+    """Warn of the files that count as read although an earlier run has skipped them."""
+    for run in runs:
+        for folder in run.folders.values():
+            num_skipped = int((folder.manifest() or {}).get("counters", {}).get(LOST_FILES_COUNTER, 0))
+            num_left = num_skipped - len(_list_retried_names(folder))
+            if num_left > 0:
+                _log.warning(
+                    "warning: %s could not read %s, which this run does not try again unless changed. "
+                    "To try them, copy them to a new folder",
+                    run.url,
+                    counted(num_left, "file"),
+                )
 
 
 def _find_document_input(inputs: Mapping[str, str], options: Mapping[str, Any], over: str) -> str:
