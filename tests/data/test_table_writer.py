@@ -57,10 +57,10 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def invoke(line):
+def invoke(line, code=0):
     words = shlex.split(line)
     result = CliRunner().invoke(app, [*words, "--executor", "local"] if words[0] == "run" else words)
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == code, result.output
     return " ".join(result.output.split())
 
 
@@ -262,7 +262,10 @@ def test_output_and_publish_keep_column_types_or_report_each_conversion():
     pq.write_table(TYPED, "in.parquet")
     given = pq.read_table("in.parquet")
     output = invoke("run dedup --data in.parquet --text-column caption -o packed.parquet")
-    output += invoke("run publish --data runs/dedup --to plain --run-dir plain-run")
+    publish = "run publish --data runs/dedup --to plain --run-dir plain-run"
+    assert "column image would become hexadecimal text" in invoke(publish, code=1)
+    assert not list(Path().glob("plain/**/*.parquet"))
+    output += invoke(f"{publish} --set 'jobs.survey.config.reader.metadata_keys=[day]'")
     for conversion in (
         "caption is renamed to text",
         "integers of the column id",
@@ -303,6 +306,23 @@ def test_published_files_have_the_columns_of_all_inputs_and_omit_removed_rows():
         assert "Ann Lee" not in str(pq.read_table(file).to_pylist())
     invoke(command)
     assert pq.read_table("set/data").to_pylist() == rows[1:]
+
+
+@pytest.mark.not_quick
+@pytest.mark.parametrize("is_same_version", [True, False])
+def test_publish_refuses_to_drop_class_names_unless_another_version_began_it(is_same_version, monkeypatch):
+    features = {"label": {"names": ["no", "yes"], "_type": "ClassLabel"}}
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})}
+    pq.write_table(
+        pa.table({"text": ["a"], "label": [1], "note": [b"plain"]}, metadata=metadata), "in.parquet"
+    )
+    output = invoke("run publish --data in.parquet --to set", code=1)
+    assert "label would lose its class names" in output
+    assert "hexadecimal" not in output
+    if not is_same_version:
+        monkeypatch.setattr("tokenmill.data.publishing.jobs.__version__", "99")
+    invoke("resume runs/publish --keep-columns" if is_same_version else "resume runs/publish")
+    assert ("ClassLabel" in str(pq.read_table("set/data").schema.metadata)) == is_same_version
 
 
 @pytest.mark.not_quick

@@ -7,7 +7,9 @@ import functools
 
 import orjson
 
+from tokenmill.data.document import Document
 from tokenmill.data.flat_tables.survey import TableSurvey
+from tokenmill.data.formats.cells import HEXADECIMAL
 from tokenmill.data.formats.declared_types import (
     DeclaredType,
     holds_bytes,
@@ -15,7 +17,7 @@ from tokenmill.data.formats.declared_types import (
     name_type,
     split_type,
 )
-from tokenmill.data.row_layout import Pairs, RowLayout
+from tokenmill.data.row_layout import Pairs, RowLayout, find_owners
 
 _MAX_LISTED = 12
 _JSON_TYPES = ("null", "bool", "int64", "double", "string", "large_string")
@@ -62,6 +64,41 @@ def _list_conversions(places: Pairs, types: Pairs) -> tuple[str, ...]:
     if lost_types:
         conversions.append(f"these columns lose their declared types: {', '.join(lost_types)}")
     return tuple(conversions)
+
+
+def list_losses(document: Document) -> list[str]:
+    """Describe the bytes and class names that a document loses if its metadata is written as it is stored."""
+    layout = document.row_layout
+    if layout is None or not layout.types:
+        return []
+    binary_keys, label_keys = _find_fragile_keys(layout)
+    losses = [
+        f"the bytes of the column {key} would become hexadecimal text"
+        for key in binary_keys
+        if _has_hexadecimal(document.metadata.get(key))
+    ]
+    return losses + [
+        f"the column {key} would lose its class names" for key in label_keys if key in document.metadata
+    ]
+
+
+@functools.lru_cache(maxsize=64)
+def _find_fragile_keys(layout: RowLayout) -> tuple[list[str], list[str]]:
+    """Return the metadata keys of a row's binary columns, and those of its columns with class names."""
+    types = dict(layout.types)
+    declared_by_key = {key: types[name] for key, name in find_owners(layout).items() if name in types}
+    return (
+        [key for key, declared in declared_by_key.items() if holds_bytes(orjson.loads(declared))],
+        [key for key, declared in declared_by_key.items() if '"_type":"ClassLabel"' in declared],
+    )
+
+
+def _has_hexadecimal(cell: object) -> bool:
+    if isinstance(cell, dict):
+        return any(map(_has_hexadecimal, cell.values()))
+    if isinstance(cell, list):
+        return any(map(_has_hexadecimal, cell))
+    return isinstance(cell, str) and bool(HEXADECIMAL.fullmatch(cell))
 
 
 def is_json_type(kind: DeclaredType) -> bool:

@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
-from tokenmill import storage
+from tokenmill import __version__, storage
 from tokenmill.config.values import Place, added
 from tokenmill.data.flat_tables.parquet import describe_type_changes
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
@@ -33,6 +33,7 @@ from tokenmill.run_folder.jobs.workload import Workload, workload
 from tokenmill.run_folder.ledger import JobFolder, input_files
 from tokenmill.run_folder.listing.input_files import InputFile
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.republishing import check_moved_destination, list_former_outputs
 from tokenmill.storage.hub import HubPath
@@ -416,6 +417,8 @@ def _prepare(config: DatasetPublishConfig, task: Task) -> _Publication:
     # After a removal the data set is already published. A refusal would leave the removed documents in it.
     if not (is_pilot or is_republished or config.allow_uncleaned):
         _refuse_opt_outs(facts.survey)
+    if not (is_pilot or is_republished):
+        _refuse_losses(facts.survey, task.run_url)
 
     return _Publication(
         destination=destination,
@@ -439,6 +442,22 @@ def _refuse_opt_outs(survey: Survey) -> None:
             got=f"{total['opted_out']:,} of {units.counted(total['documents'], 'document')}",
             fix="drop them with `tokenmill run consent --data DOCUMENTS`, and publish that run; "
             "or publish them anyway: --set jobs.JOB.config.allow_uncleaned=true",
+        )
+
+
+def _refuse_losses(survey: Survey, run_url: str) -> None:
+    """Raise ``InputError`` if the published columns would lose bytes or class names.
+
+    A run that was begun under another version of tokenmill continues with the columns that it began with.
+    """
+    losses = sorted(survey.counts["losses"])
+    if losses and any(software.release == __version__ for software in read_record(run_url).software[:1]):
+        raise InputError(
+            "publishing would alter columns of your table",
+            where="inputs.documents",
+            got="; ".join(losses),
+            fix="add --keep-columns; or publish only other columns: "
+            "--set 'jobs.survey.config.reader.metadata_keys=[KEY, KEY]'",
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from tokenmill.data.document import Document
 from tokenmill.data.filters.consent import recorded_names
 from tokenmill.data.flat_tables.batches import CellTypes, RowBatch, restore_batches
-from tokenmill.data.flat_tables.conversions import list_conversions
+from tokenmill.data.flat_tables.conversions import list_conversions, list_losses
 from tokenmill.data.flat_tables.survey import ColumnSurvey, TableSurvey
 from tokenmill.data.formats.column_types import METADATA_LEVELS, ColumnType
 from tokenmill.errors import InputError
@@ -20,7 +20,7 @@ _MAX_COLUMNS = 1000
 _MAX_VALUES = 2000
 """Maximum distinct values that are counted in a group. Metadata from other programs may hold anything."""
 _MAX_VALUE_CHARACTERS = 120
-_UNTRUNCATED_GROUPS = ("filled", "text_cells", "converted")
+_UNTRUNCATED_GROUPS = ("filled", "text_cells", "converted", "losses")
 """Groups of counts whose names refer to columns, and so are not truncated."""
 
 
@@ -32,7 +32,7 @@ class Survey:
             of their metadata.
         keeps_rows: whether the job that writes Parquet must read the rows of a table with their layouts.
         table: the names and types of the columns.
-        counts: a counter for each group. The groups are ``total``, ``converted``, ``opt_outs``,
+        counts: a counter for each group. The groups are ``total``, ``converted``, ``losses``, ``opt_outs``,
             ``licence`` and ``language``, and two that count by column: ``filled`` (non-null cells) and
             ``text_cells`` (scalar cells from a CSV or Excel file).
     """
@@ -84,6 +84,8 @@ class Survey:
         if self.keeps_rows:
             for conversion in list_conversions(layout):
                 self._count("converted", conversion)
+            for loss in list_losses(document):
+                self._count("losses", loss)
         if layout.source:
             for key, value in document.metadata.items():
                 if isinstance(value, str | int | float):
