@@ -189,11 +189,10 @@ class TestAfterTraining:
         assert not configs["evaluate-before"]["writing"].get("trained_prompt")
         assert configs["evaluate-after"]["writing"]["trained_prompt"] == "own_rows"
 
-    def test_unused_judge_warning_is_omitted_when_validation_rows_use_the_judge(self, caplog):
+    def test_a_judge_is_refused_unless_some_rows_use_it(self):
         item = {"task": "pets", "id": "1", "query": "say", "choices": [" yes", " no"], "gold": 0}
         write_rows(Path("pets.jsonl"), [item])
         given = [*SECOND_STAGE, "benchmarks.tasks=[pets.jsonl]", "benchmarks.judge=number"]
         load_recipe("sft", [*given, "eval_data=sums.jsonl"])
-        assert "--judge has no effect" not in caplog.text
-        load_recipe("sft", given)
-        assert "--judge has no effect" in caplog.text
+        with pytest.raises(ConfigError, match="--judge would have no effect"):
+            load_recipe("sft", given)

@@ -37,7 +37,8 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     """Return the recipe with the option ``task_metrics`` set in its fine-tuning jobs.
 
     Raises:
-        ConfigError: ``keep_best`` names a metric that is not measured, or ``task_metrics`` is set by hand.
+        ConfigError: ``keep_best`` names a metric that is not measured, ``task_metrics`` is set by hand, or
+            ``--judge`` has no rows to judge.
     """
     for job in recipe.jobs:
         if job.kind.is_tuning and job.kind.is_built_in and job.config.get(TASKS_OPTION):
@@ -52,13 +53,24 @@ def with_task_metrics(recipe: Recipe, draft: RecipeDraft) -> Recipe:
     jobs = [_with_tasks(job, recipe, section) if _measures_tasks(job) else job for job in recipe.jobs]
     judge = section.get("judge")
     if judge and not any(_uses_judge(job, judge) for job in jobs):
-        _log.warning("--judge has no effect, since it has no rows to judge; pass --eval-data or --tasks")
+        _report_unused_judge(draft)
     return replace(recipe, jobs=tuple(jobs))
 
 
 def _measures_tasks(job: Job) -> bool:
     """Return whether a job is a built-in fine-tuning job that gets task metrics."""
     return job.kind.is_tuning and job.kind.is_built_in
+
+
+def _report_unused_judge(draft: RecipeDraft) -> None:
+    """Refuse a typed judge for a new run. Otherwise warn, since a run's saved command must stay valid."""
+    is_typed = any(override.path == ("benchmarks", "judge") for override in draft.overrides)
+    if is_typed and not draft.begun_run:
+        raise ConfigError(
+            "--judge would have no effect, since there are no rows to judge",
+            fix="remove it, or name the rows with --eval-data FILE or --tasks FILE",
+        )
+    _log.warning("the judge stays unused until you name rows for it with --eval-data or --tasks")
 
 
 def _uses_judge(job: Job, judge: str) -> bool:
