@@ -146,10 +146,12 @@ def test_map_command_is_refused_if_a_large_folder_changes_or_an_output_is_delete
     run_map(*words)
     Path("out/notes").write_text("an output folder may change")
     Path("corpus/7").chmod(0o600)
+    Path("corpus").chmod(0o700)
     run_map(*words)
     Path("a.found").unlink()
     assert "the output 'a.found' was deleted" in run_map(*words, code=1).stderr
     Path("corpus/7").write_text("new")
+    os.utime("corpus/7", (1, 1))  # as after `cp -p`
     assert "'corpus' has changed" in run_map(*words, code=1).stderr
     run_map("--use-new-inputs", *words)
     run_map(*words)

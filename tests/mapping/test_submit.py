@@ -68,11 +68,13 @@ def test_finished_command_is_refused_after_a_change_of_a_variable_or_a_large_fol
         Path(f"corpus/{number}").touch()
     words = ("--", sys.executable, "seeded.py", "--data", "corpus")
     submit(*words)
+    Path("corpus").chmod(0o700)
     submit(*words)
     monkeypatch.setenv("SEED", "2")
     assert "$SEED" in submit(*words, code=1).stderr
     monkeypatch.delenv("SEED")
     Path("corpus/7").write_text("new")
+    os.utime("corpus/7", (1, 1))  # as after `cp -p`
     assert "corpus" in submit(*words, code=1).stderr
 
 

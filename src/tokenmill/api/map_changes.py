@@ -222,11 +222,18 @@ class _Results:
         paths = list(filter(os.path.exists, call.function.list_shared_words()))
         if not paths:
             return []
-        periods = [
-            (storage.written_at(items_url(call.run_url, job.config)) or 0.0, _find_end_time(job))
-            for job in self._jobs
+        periods = [(self._find_start_time(job), _find_end_time(job)) for job in self._jobs]
+        works = [
+            (self._record.unwatched_data.get(job.config.digest, {}), end)
+            for job, (_, end) in zip(self._jobs, periods, strict=True)
         ]
-        return [f"{path!r} has changed" for path in list_changed_paths(paths, periods, call.run_url)]
+        return [f"{path!r} has changed" for path in list_changed_paths(paths, works, periods, call.run_url)]
+
+    def _find_start_time(self, job: MapJob) -> float:
+        """Return the Unix time of the call that led to a job's first result."""
+        if recorded := self._record.unwatched_data.get(job.config.digest):
+            return min(digests["taken_at"] for digests in recorded.values())
+        return storage.written_at(items_url(self._call.run_url, job.config)) or 0.0
 
     def list_opened_changes(self) -> list[str]:
         """Describe the changes of the files that the function has read, and that no item has written.

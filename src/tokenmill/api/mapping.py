@@ -68,6 +68,7 @@ from tokenmill.mapping.surroundings import (
     read_record,
     read_surroundings,
 )
+from tokenmill.mapping.unwatched_data import digest_paths
 from tokenmill.mapping.versions import FunctionParts, read_parts, save_parts
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.typed import TypedFlag
@@ -123,6 +124,8 @@ class MapRun:
     """The file or folder of each top-level module of the user that the function needs."""
     passed_variables: Mapping[str, str]
     """The variables that the function's code names, and that its tasks would not inherit."""
+    shared_words: Sequence[str]
+    """The words of a command that may be paths of data, and are the same for all items."""
     surroundings: Surroundings
     record: SurroundingsRecord
     """The surroundings of earlier calls, to which this call adds its own."""
@@ -212,6 +215,7 @@ def load_map(
         function=pickled_function,
         module_places=code.places,
         passed_variables=passed_variables,
+        shared_words=function.list_shared_words() if isinstance(function, ShellCommand) else (),
         surroundings=call.surroundings,
         record=record,
         items=item_list,
@@ -380,6 +384,8 @@ def prepare_call(map_run: MapRun, executor: Executor, output: Output, *, may_wri
             [config] = own_jobs.values()
             has_results = earlier.has_results(resumed)
             map_run.record.add_call(map_run.surroundings, config.digest, has_results=has_results)
+            if not has_results:
+                map_run.record.unwatched_data[config.digest] = digest_paths(map_run.shared_words, run_url)
         map_run.record.save(run_url, map_run.config.function_digest)
     if earlier.done:
         _note_kept_version(map_run)

@@ -33,6 +33,7 @@ from tokenmill.mapping import script
 from tokenmill.mapping.launchers import check_launcher, find_launcher
 from tokenmill.mapping.restarts import check_takes_arguments, fill_arguments, find_checkpoint
 from tokenmill.mapping.script import ScriptConfig
+from tokenmill.mapping.script_data import digest_named_data, record_digests
 from tokenmill.mapping.stopping import MAX_RESTARTS
 from tokenmill.recipes.flags.standard import RESOURCE_OPTIONS, find_standard_name
 from tokenmill.recipes.flags.typed import ImpliedFlag, TypedFlag
@@ -112,11 +113,15 @@ def start_script(
         return
     folder = lay_out(run.recipe, storage.absolute(run.run_dir))[JOB].folder
     num_launches = len(folder.launch_order())
+    config = build(ScriptConfig, run.recipe.jobs[0].config, JOB)
+    is_finished = folder.manifest() is not None
+    digests = {} if is_finished else digest_named_data(config.command, config.working_dir, folder.run_url)
     try:
         start_run(run, manner, placement, notifying, output)
     finally:
         if len(folder.launch_order()) > num_launches:  # the script has got this command's variables
             record_variables(folder)
+            record_digests(folder, digests)
 
 
 def name_run(command: Sequence[str]) -> str:

@@ -8,21 +8,33 @@ and configs belong to ``executors.frozen.script_code``.
 import contextlib
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, is_private
-from tokenmill.executors.frozen.script_history import is_written_by_run
+from tokenmill.executors.frozen.script_history import is_written_by_run, read_periods
 from tokenmill.executors.frozen.scripts import list_data_paths, list_input_paths
 from tokenmill.mapping.item_files import NODE_FOLDERS, FileVersion, FileWatch, FolderVersions, ItemPaths
-from tokenmill.mapping.unwatched_data import list_changed_paths
+from tokenmill.mapping.unwatched_data import DataDigests, digest_paths, list_changed_paths
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.storage.fingerprints import has_few_files, list_folder
 
 _FILE = "named_data.json"
 _PATHS_FILE = "named_paths.json"
 """Holds all named paths, the period in which the command ran, and the inputs that changed in that period."""
+_DIGESTS_FILE = "named_digests.json"
+
+
+def digest_named_data(command: Sequence[str], working_dir: str, run_url: str) -> dict[str, DataDigests]:
+    """Return the digests of the data that a command names, and that its tasks do not observe."""
+    return digest_paths(list_data_paths(command, os.path.abspath(working_dir)), run_url)
+
+
+def record_digests(folder: JobFolder, digests: Mapping[str, DataDigests]) -> None:
+    """Store the result of ``digest_named_data`` in the job's folder."""
+    if digests:
+        storage.write_atomic(folder.at(_DIGESTS_FILE), storage.dump_json(digests))
 
 
 @contextlib.contextmanager
@@ -82,12 +94,14 @@ def list_changed_data(folder: JobFolder) -> list[str]:
     url = folder.at(_FILE)
     versions = [FileVersion(*fields) for fields in storage.read_json(url)] if storage.exists(url) else []
     changed = {version.path for version in versions if version.compare() in ("changed", "unknown")}
-    edited_inputs = []
+    # A file server may have hidden from the first node that another node has written a file.
+    changed = {path for path in changed if not is_written_by_run(folder.run_url, path)}
     if storage.exists(folder.at(_PATHS_FILE)):
         record = storage.read_json(folder.at(_PATHS_FILE))
-        changed.update(list_changed_paths(record["paths"], [record["period"]], folder.run_url))
-        edited_inputs = record.get("edited_inputs", [])
-    # A file server may have hidden from the first node that another node has written a file.
-    return sorted(
-        {*edited_inputs, *(path for path in changed if not is_written_by_run(folder.run_url, path))}
-    )
+        digests_url = folder.at(_DIGESTS_FILE)
+        digests = storage.read_json(digests_url) if storage.exists(digests_url) else {}
+        periods = [record["period"], *((period.start, period.end) for period in read_periods(folder))]
+        last_end = max(end for _, end in periods)
+        changed.update(list_changed_paths(record["paths"], [(digests, last_end)], periods, folder.run_url))
+        changed.update(record.get("edited_inputs", []))
+    return sorted(changed)

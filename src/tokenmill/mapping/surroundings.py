@@ -21,6 +21,7 @@ from tokenmill.executors.frozen.archives import is_private
 from tokenmill.executors.frozen.packages import installed_versions
 from tokenmill.mapping.batches import FORMAT
 from tokenmill.mapping.command_context import NODE_VARIABLE
+from tokenmill.mapping.unwatched_data import DataDigests
 from tokenmill.run_folder.secrets import secret_values
 from tokenmill.storage.fingerprints import MAX_HASHED_BYTES
 from tokenmill.storage.names import PICKLES
@@ -85,6 +86,8 @@ class SurroundingsRecord:
     """Number of times that all items were run again because the surroundings had changed."""
     other_packages: dict[str, list[dict[str, str]]] = field(default_factory=dict)
     """For each job's digest, the versions that differed from ``packages`` at each call that ran items."""
+    unwatched_data: dict[str, dict[str, DataDigests]] = field(default_factory=dict)
+    """For each job's digest, the digests of the command's large folders before the job's first result."""
 
     def list_changes(
         self, now: Surroundings, job_digests: Iterable[str], find_time: Callable[[], float], run_url: str

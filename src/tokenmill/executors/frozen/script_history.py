@@ -64,7 +64,7 @@ class RunHistory:
         for folder_name in list_folder_names(run_url):
             folder = JobFolder(locate_job_folder(run_url, folder_name))
             if is_job(folder.url) and folder.job.kind.role == "script":
-                self._folders.append((folder, _read_periods(folder)))
+                self._folders.append((folder, read_periods(folder)))
 
     def describe_job(self, job: Job) -> ScriptHistory:
         """Return the history of one script job."""
@@ -101,11 +101,11 @@ def is_written_by_run(run_url: str, path: str) -> bool:
     """Return whether a file was last written while any job of a run was running."""
     status = os.stat(path)
     urls = (locate_job_folder(run_url, name) for name in list_folder_names(run_url))
-    periods = (period for url in urls if is_job(url) for period in _read_periods(JobFolder(url)))
+    periods = (period for url in urls if is_job(url) for period in read_periods(JobFolder(url)))
     return any(period.has_written(status) for period in periods)
 
 
-def _read_periods(folder: JobFolder) -> list[Period]:
+def read_periods(folder: JobFolder) -> list[Period]:
     """Return the periods in which a job's attempts ran.
 
     Only the records of rank 0 are read, since rank 0 ends after the commands of all ranks.

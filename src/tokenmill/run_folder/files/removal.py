@@ -64,7 +64,7 @@ ANY_JOB_FILE = "|".join(
         r"(attempts|curves|done|exchange|flight_recorder|folded|heartbeats|leases|logs|progress)/.+",
         r"(episodes|quarantine|readers|released|removed|status|submissions|verdicts|withdrawn)/.+",
         r"(cancelled|cpu_microbatch|forgiven|last_failure|last_modules|modules|now|pause|stall|starts)\.json",
-        r"(changed_in_job|named_data|named_paths|served_model|variables)\.json",
+        r"(changed_in_job|named_data|named_digests|named_paths|served_model|variables)\.json",
         rf"{re.escape(JOB_YAML)}|{re.escape(MANIFEST_JSON)}|plan\.jsonl",
     ]
 )
