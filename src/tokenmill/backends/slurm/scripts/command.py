@@ -11,7 +11,7 @@ from tokenmill.backends.slurm.scripts.arithmetic import Packing
 
 POOL_MODULE = "tokenmill.backends.slurm.packing.pool"
 SUPERVISOR_MODULE = "tokenmill.backends.slurm.supervisor"
-ALLOCATION_MODULE = "tokenmill.backends.slurm.sharing"
+ALLOCATION_MODULE = "tokenmill.backends.slurm.allocation"
 
 
 def pool_options(packing: Packing, *, is_array: bool) -> list[str]:
