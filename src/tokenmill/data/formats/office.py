@@ -164,7 +164,10 @@ def _is_cut_off(message: bytes, source: ReadContext) -> bool:
     """Return whether a message of several MIME parts lacks the line that closes the last part."""
     if len(message) > source.config.max_unpacked_bytes:  # it was not read whole, and counts as too large
         return False
-    boundary = email.parser.BytesHeaderParser().parsebytes(message[:_MAX_HEADER_BYTES]).get_boundary()
+    from tokenmill.data.extraction.office.mail import MailPolicy  # deferred: few jobs read mail
+
+    parser = email.parser.BytesHeaderParser(policy=MailPolicy())
+    boundary = parser.parsebytes(message[:_MAX_HEADER_BYTES]).get_boundary()
     if not boundary:
         return False
     delimiter = b"\n--" + boundary.encode(errors="replace")

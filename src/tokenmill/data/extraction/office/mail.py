@@ -64,7 +64,7 @@ class LeftOut(NamedTuple):
 Part = str | Attachment | LeftOut
 
 
-class _Policy(email.policy.Compat32):
+class MailPolicy(email.policy.Compat32):
     """An ``email`` policy that keeps headers as plain strings.
 
     Python's newer policy parses a header at every access, and raises for some malformed headers.
@@ -92,7 +92,7 @@ def read_eml(data: bytes) -> Iterator[Part]:
     data, has_bad_lines = _repair_headers(data.removeprefix(b"\xef\xbb\xbf").lstrip())
     if has_bad_lines:
         yield LeftOut("bad_header_lines")
-    message = email.message_from_bytes(data, policy=_Policy())
+    message = email.message_from_bytes(data, policy=MailPolicy())
     if not message.keys():
         raise ConversionError("damaged", "the file does not begin with the headers of a message")
     if message.get_content_type() in _ENCRYPTED_TYPES:
@@ -132,7 +132,7 @@ def _repair_forwarded(message: Message) -> Message:
     data, has_bad_lines = _repair_headers(head.encode(errors="surrogateescape") + rest)
     if not has_bad_lines:  # the rest is the body, which only lacks the blank line above it
         data = head.encode(errors="surrogateescape") + b"\n" + rest
-    return email.message_from_bytes(data, policy=_Policy())
+    return email.message_from_bytes(data, policy=MailPolicy())
 
 
 def _decode_header(value: str) -> str:
@@ -154,7 +154,7 @@ def _read_part(part: Message) -> Iterator[str | Attachment]:
     # Python does not decode an embedded message in base64, nor base64 of an invalid length.
     is_base64 = part.get("content-transfer-encoding", "").strip().lower() == "base64"
     if content_type == "message/rfc822" and is_base64 and not payload[0].keys():
-        payload = [email.message_from_bytes(_decode_base64(payload[0].get_payload()), policy=_Policy())]
+        payload = [email.message_from_bytes(_decode_base64(payload[0].get_payload()), policy=MailPolicy())]
     if content_type == "message/rfc822":
         payload = [_repair_forwarded(message) for message in payload]
     if any(isinstance(defect, email.errors.InvalidBase64LengthDefect) for defect in part.defects):
