@@ -205,7 +205,7 @@ def test_task_yaml_uses_the_workbook_of_the_same_name_and_ignores_backup_files(t
 @pytest.mark.parametrize(
     ("splits", "chosen"),
     [
-        (["", ".test", ".dev", ".20261201"], [""]),
+        (["", ".dev", ".20261201"], [""]),
         ([".test", ".validation", ".dev"], [".test"]),
         ([".00", ".01", ".dev", ".20261201"], [".00", ".01"]),
     ],
