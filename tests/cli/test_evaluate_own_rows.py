@@ -221,6 +221,14 @@ def test_task_yaml_uses_only_one_data_split_and_warns_of_the_others(tmp_path, ca
     assert named == {f"my-sevens{split}.csv" for split in splits if split not in chosen}
 
 
+def test_task_yaml_with_a_plain_file_and_a_test_split_is_refused(tmp_path):
+    (tmp_path / "my-sevens.yaml").write_text(TASK + 'answers: ["{{ number }}"]\n')
+    for name in ("my-sevens.csv", "my-sevens.test.csv"):
+        (tmp_path / name).write_text("number\n7\n")
+    with pytest.raises(ConfigError, match="unclear which files"):
+        sort_task_files([str(tmp_path / "my-sevens.yaml")])
+
+
 def test_earlier_tool_calls_and_tool_schemas_are_sent_to_the_endpoint_in_openai_format(server):
     call = {"role": "assistant", "tool_calls": [{"name": "add", "arguments": {"a": 3}}]}
     turns = [*ASKED, call, {"role": "tool", "content": "7"}, {"role": "assistant", "content": "Seven"}]

@@ -71,6 +71,7 @@ class MailPolicy(email.policy.Compat32):
     """
 
     def header_fetch_parse(self, name: str, value: str) -> str:
+        """Return the decoded start of a header's value."""
         return decode_text(value[:_MAX_HEADER_CHARACTERS].encode("utf-8", "surrogateescape"))
 
 
