@@ -11,6 +11,7 @@ from dataclasses import replace
 from tokenmill import storage
 from tokenmill.data.formats.account import Account
 from tokenmill.errors import InputError
+from tokenmill.run_folder.files.paths import is_job
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import open_job_folder
@@ -31,7 +32,7 @@ def count_broken_links(task: Task, account: Account) -> None:
         if task.rank or first is None or not (first.url in files.begun or first.url in files.skipped):
             continue
         folder = open_job_folder(task)
-        source = folder.sources.get(name) if folder.num_shards() is not None else None
+        source = folder.sources.get(name) if is_job(folder.url) else None
         if source is None:
             continue
         for link in _list_links(source):
