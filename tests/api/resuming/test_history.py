@@ -230,14 +230,13 @@ def test_checkpoint_used_as_adapter_base_is_still_kept_after_both_runs_move():
     assert list_states(read_history("moved/base")["checkpoints"]) == [2, 4, 6]
 
 
-def test_finished_run_is_refused_once_the_run_of_its_model_has_trained_on():
-    start("pretraining", "--schedule constant --stop-at-step 2 --keep-steps 2", run="base")
+def test_finished_run_trains_again_once_the_run_of_its_model_has_trained_on():
+    start("pretraining", "--schedule constant --steps 2 --keep-steps 2", run="base")
     start("lora", "--model base --steps 1")
     command = "run lora.yaml --run-dir run --model base --steps 1"
     assert compute(command) == []
-    tokenmill("resume base")
-    assert "base@STEP" in tokenmill(command, 1)
-    assert compute(f"{command} --keep-old-inputs") == []
+    tokenmill("resume base --steps 4")
+    assert compute(command) == [1]
 
 
 def list_permanent():

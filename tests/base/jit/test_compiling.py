@@ -108,7 +108,7 @@ def test_concurrent_processes_compile_a_kernel_only_once(tmp_path: Path) -> None
     ]
     found = {process.communicate()[0].strip() for process in running}
     assert found <= {"20 0 1 0", "20 1 1 0"}  # who comes late needs no child
-    assert (tmp_path / "kernels.py.log").read_text().split() == ["outer"]  # a callee has no file
+    assert (tmp_path / "kernels.py.log").read_text().split() == ["inner", "outer"]
 
 
 def test_kernel_compile_error_is_raised_in_the_calling_process(tmp_path: Path) -> None:

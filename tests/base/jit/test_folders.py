@@ -44,8 +44,7 @@ def own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
 @pytest.mark.not_quick
 def test_copy_of_the_package_reuses_kernels_compiled_by_another_copy(tmp_path: Path) -> None:
     installed = tmp_path / "installed/tokenmill"
-    for name in ("base", "native"):
-        shutil.copytree(folders.PACKAGE / name, installed / name, ignore=shutil.ignore_patterns("__py*"))
+    shutil.copytree(folders.PACKAGE / "base", installed / "base", ignore=shutil.ignore_patterns("__py*"))
     shutil.copy(folders.PACKAGE / "errors.py", installed)
     (installed / "__init__.py").touch()
     (installed / "kernel.py").write_text(KERNEL)
