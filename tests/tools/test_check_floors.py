@@ -73,8 +73,8 @@ BREACHES = {
         "config.py:2: up",
     ),
     "up, from a module with a layer of its own": (
-        {"checkpoint/index.py": "import tokenmill.models.checkpoint.tensor_files\n"},
-        "checkpoint/index.py:1: up",
+        {"base/installer.py": "import tokenmill.base.system\n"},
+        "base/installer.py:1: up",
     ),
     "cycle": (
         {
