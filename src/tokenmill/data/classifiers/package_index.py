@@ -71,6 +71,12 @@ def download(archive: Archive, folder: Path) -> None:
     output = done.stderr.decode(errors="replace")
     if os.strerror(errno.ENOSPC) in output:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    if "No module named pip" in output:
+        raise InputError(
+            f"{archive.package} {archive.version} could not be downloaded, since this environment has no pip",
+            where=archive.file,
+            fix="install pip: python -m ensurepip",
+        )
     if wrong := re.search(r"Got +([0-9a-f]{64})", output):
         raise _failure(archive, "has a wrong checksum", wrong[1], expected=archive.sha256)
     # pip hides the login of an index, but not that in a malformed address.
