@@ -56,7 +56,30 @@ class Correction:
     reason: str
 
 
-CORRECTIONS: tuple[Correction, ...] = ()
+_SCHEMA_CHANGES = {
+    "BenchmarksConfig.properties.max_refused_share.$ref": "The option also accepts null.",
+    "GenerativeConfig.properties.max_refused_share.$ref": "The option also accepts null.",
+    "ExtractConfig.properties.version.x-default-else": "The extractor has only one version.",
+    "ExtractConfig.properties.version.x-default-with": "The extractor has only one version.",
+    "Job.properties.former_config": "Editions are gone.",
+    "ParallelConfig.properties.shard_optimizer": "The option is gone.",
+}
+CORRECTIONS = (
+    *(
+        Correction(command="tokenmill schema recipe", difference=f"definitions.{key} is lost", reason=reason)
+        for key, reason in _SCHEMA_CHANGES.items()
+    ),
+    Correction(
+        command="tokenmill report",
+        difference="jobs.[].config.parallel.shard_optimizer is lost",
+        reason="The option is gone.",
+    ),
+    Correction(
+        command="run documents .* --remove-pii",
+        difference="the exit code was 0 and is 1",
+        reason="PII removal needs the language model, which this check cannot download.",
+    ),
+)
 """The breaks of the manual that the changelog lists under "Action needed"."""
 
 
