@@ -1,4 +1,4 @@
-"""A release starts a detached run on the fake SLURM, and this checkout meets that run halfway.
+"""A release starts a detached run on the local SLURM, and this checkout meets that run halfway.
 
 The run has an array of two shards, and then a gang of two ranks. The second shard waits until the check lets
 it go on, so no timing decides what is checked. Each shard and rank records whose code has run it.
@@ -9,10 +9,11 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+from tools.lib.cluster import Cluster, running_cluster
 from tools.lib.program import ROOT
 from tools.lib.releases.frozen_jobs import digest_source
 from tools.lib.releases.side import MAX_SECONDS, CheckError, build_environment
@@ -20,16 +21,11 @@ from tools.lib.releases.stored import list_outputs
 from tools.lib.runs import wait_until, write_yaml
 
 FROZEN_CHECKS = ("frozen-status", "frozen-resume", "frozen-update")
-_FAKE_PROGRAMS = ROOT / "tests/fake_slurm/bin"
 _TOKENMILL = (sys.executable, "-m", "tokenmill.cli")
 _START = ("run", "recipe.yaml", "--run-dir", "run", "--executor", "slurm", "--site", "site.yaml", "--detach")
 _UPDATE = ("resume", "run", "--update-code")
 _MAX_WAIT_SECONDS = 240
-_SITE = {
-    "poll_seconds": 1,
-    "settle_seconds": 1,
-    "environment": ["PATH", "HOME", "FAKE_SLURM_STATE", "FAKE_SLURM_PYTHON"],
-}
+_SITE = {"poll_seconds": 1, "settle_seconds": 1}
 
 
 def check_frozen(release: Path, folder: Path, check: str) -> dict[str, list[str]]:
@@ -38,22 +34,23 @@ def check_frozen(release: Path, folder: Path, check: str) -> dict[str, list[str]
     hold.touch()
     _write_project(folder, hold)
     faults = {}
-    with _fake_cluster(folder):
-        _call(release, folder, *_TOKENMILL, *_START)
+    with running_cluster() as cluster:
+        call = partial(_call, cluster, folder)
+        call(*_START, checkout=release)
         _wait_for("the second shard", (folder / "waiting").exists)
         _wait_for("the first commit record", lambda: any(folder.glob("run/jobs/array-*/done/**/*.json")))
-        _call(ROOT, folder, *_TOKENMILL, "status", "run")
+        call("status", "run")
         if check == "frozen-status":
             hold.unlink()
         else:
             if check == "frozen-update":
-                faults["the refusal before cancel"] = _expect_refusal(folder)
-            _call(ROOT, folder, *_TOKENMILL, "cancel", "run")
-            _wait_for("the end of the cancelled jobs", lambda: _is_idle(folder))
+                faults["the refusal before cancel"] = _expect_refusal(cluster, folder)
+            call("cancel", "run")
+            _wait_for("the end of the cancelled jobs", partial(_is_idle, cluster))
             hold.unlink()
-            _call(ROOT, folder, *_TOKENMILL, *(_UPDATE if check == "frozen-update" else ("resume", "run")))
-        _run_status_until_idle(folder)
-        _call(ROOT, folder, *_TOKENMILL, "verify", "run")
+            call(*(_UPDATE if check == "frozen-update" else ("resume", "run")))
+        _run_status_until_idle(cluster, folder)
+        call("verify", "run")
 
     # After --update-code, a first shard that was repeated would name the checkout too.
     later_code = "checkout" if check == "frozen-update" else "release"
@@ -74,10 +71,10 @@ def _write_project(folder: Path, hold: Path) -> None:
     write_yaml(folder / "site.yaml", _SITE)
 
 
-def _expect_refusal(folder: Path) -> list[str]:
+def _expect_refusal(cluster: Cluster, folder: Path) -> list[str]:
     """Return a fault unless this checkout refuses to take over from the release's running task."""
     try:
-        _call(ROOT, folder, *_TOKENMILL, *_UPDATE, "--detach")
+        _call(cluster, folder, *_UPDATE, "--detach")
     except CheckError as error:
         return [] if "tokenmill cancel" in str(error) else [f"expected the fix tokenmill cancel, but {error}"]
     return ["resume --update-code took over while a task of the release was running"]
@@ -88,27 +85,24 @@ def _wait_for(what: str, is_there: Callable[[], bool]) -> None:
         raise CheckError(f"waited {_MAX_WAIT_SECONDS} s in vain for {what}; see the run's logs with --work")
 
 
-def _run_status_until_idle(folder: Path) -> None:
+def _run_status_until_idle(cluster: Cluster, folder: Path) -> None:
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
-    while not _is_idle(folder):
+    while not _is_idle(cluster):
         if time.monotonic() > deadline:
             raise CheckError(f"the run has not ended within {_MAX_WAIT_SECONDS} s")
-        _call(ROOT, folder, *_TOKENMILL, "status", "run")
+        _call(cluster, folder, "status", "run")
         time.sleep(1)
-    _call(ROOT, folder, *_TOKENMILL, "status", "run")
+    _call(cluster, folder, "status", "run")
 
 
-def _is_idle(folder: Path) -> bool:
-    """Return whether the fake scheduler has ended, which it does when no job is left."""
-    queue = folder / "cluster/queue.json"
-    return not queue.exists() or not json.loads(queue.read_text())["scheduler"]
+def _is_idle(cluster: Cluster) -> bool:
+    return not cluster.client("squeue", "--noheader").strip()
 
 
-def _call(checkout: Path, folder: Path, *command: str) -> None:
-    """Run a command with the tokenmill of a checkout, and with the fake SLURM first on PATH."""
-    variables = build_environment(checkout, folder)
-    variables["PATH"] = f"{_FAKE_PROGRAMS}:{variables['PATH']}"
-    variables |= {"FAKE_SLURM_STATE": str(folder / "cluster"), "FAKE_SLURM_PYTHON": sys.executable}
+def _call(cluster: Cluster, folder: Path, *arguments: str, checkout: Path = ROOT) -> None:
+    """Run the tokenmill of a checkout on a cluster."""
+    command = (*_TOKENMILL, *arguments)
+    variables = build_environment(checkout, folder) | {"SLURM_CONF": cluster.environment["SLURM_CONF"]}
     done = subprocess.run(
         command,
         cwd=folder,
@@ -121,16 +115,3 @@ def _call(checkout: Path, folder: Path, *command: str) -> None:
     )
     if done.returncode:
         raise CheckError(f"{' '.join(command)} failed:\n{done.stdout}{done.stderr}")
-
-
-@contextmanager
-def _fake_cluster(folder: Path) -> Iterator[None]:
-    """Make the state folder of a fake cluster, and cancel its jobs on exit."""
-    if not (_FAKE_PROGRAMS / "scancel").exists():  # else the commands would reach a real cluster
-        raise CheckError(f"{_FAKE_PROGRAMS} is missing: git checkout tests/fake_slurm")
-    (folder / "cluster").mkdir()
-    try:
-        yield
-    finally:
-        _call(ROOT, folder, "scancel", "--me")
-        wait_until(lambda: _is_idle(folder))
