@@ -1,10 +1,15 @@
 """Tests that an evaluation can be continued and merged after tokenmill is upgraded."""
 
+import hashlib
+from types import SimpleNamespace
+
 import pytest
 
 from tokenmill import storage
 from tokenmill.errors import IdentityError
+from tokenmill.evaluation.evaluate_config import EvaluateConfig
 from tokenmill.evaluation.headers import dump_journal_key, merge_headers
+from tokenmill.evaluation.shard_header import make_header, make_journal_key
 
 OLD = {"code_version": "0.1.0", "config": {"writing": {}}, "model": {"step": 4}, "metrics": {"a": "raw"}}
 NEW = OLD | {
@@ -31,3 +36,11 @@ def test_evaluation_shards_with_different_settings_cannot_be_merged(change):
 
 def test_evaluation_journal_key_stays_the_same_after_an_upgrade():
     assert dump_journal_key(OLD | {"code_version": "0.5.0"}) == storage.dump_json(OLD)
+
+
+def test_default_journal_key_is_the_one_that_release_0_8_has_stored():
+    backend = SimpleNamespace(engine=None, model={}, tokenizer_info={})
+    suite = SimpleNamespace(groups={})
+    tasks = SimpleNamespace(sources={}, suite=suite, benchmarks=[], conversation_metrics={})
+    key = make_journal_key(make_header(EvaluateConfig(), backend, tasks))
+    assert hashlib.sha256(key).hexdigest().startswith("228272fefc9cb1ed")

@@ -169,7 +169,7 @@ def test_job_cleaned_by_a_deleted_version_is_named_and_refuses_a_typed_version(c
             load_for_run("mine.yaml", ["jobs.clean.config.blocks.pii.version=4"], "run")
         caplog.clear()
         tokenmill.run("mine.yaml", "run", executor="local")
-        assert "keeps the work that version 2 of the block pii has done" in caplog.text
+        assert "version 2 of the block pii wrote the finished shards" in caplog.text
 
 
 def test_record_of_format_1_opens(command):

@@ -30,6 +30,16 @@ CASES = {
     "finished filter": (DEDUP | {"filter": replace(FILTER, is_pending=False)}, []),
     "unfinished keys": ({"keys": replace(KEYS, is_pending=True)}, ["keys"]),
     "current revision": ({name: replace(job, revision=REVISION) for name, job in DEDUP.items()}, []),
+    "filter of 0.8.0": ({name: replace(job, revision=11) for name, job in DEDUP.items()}, []),
+    "keys of 0.8.0 whose texts are recomputed": (
+        {
+            "clean": replace(OLD, revision=11, is_pending=True, is_recomputed=True),
+            "keys": replace(KEYS_OF_OUTPUT, revision=11),
+            "tables": replace(TABLES, revision=11),
+            "filter": replace(FILTER, revision=11),
+        },
+        ["clean", *DEDUP],
+    ),
     "replaced keys": (DEDUP | {"keys": replace(KEYS, revision=REVISION)}, ["tables", "filter"]),
     "keys of stored texts": ({"clean": OLD, **DEDUP, "keys": KEYS_OF_OUTPUT}, []),
     "keys of recomputed texts": (

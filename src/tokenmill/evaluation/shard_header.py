@@ -19,6 +19,7 @@ from tokenmill.evaluation.tasks.core import CORE_TASKS
 from tokenmill.evaluation.tasks.manager import TaskManager
 from tokenmill.inference.configs import EngineConfig
 from tokenmill.inference.endpoint.fields import identify_endpoint
+from tokenmill.migrations.options import spell_as_journals_do
 
 _OMITTED_ENGINE_OPTIONS = (
     "device",
@@ -117,6 +118,5 @@ def make_journal_key(header: Record) -> bytes:
 
     The key omits the device if it is ``cpu``, to match the keys of older journals.
     """
-    return dump_journal_key(
-        {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
-    )
+    fields = {key: value for key, value in header.items() if (key, value) != ("device", "cpu")}
+    return dump_journal_key(fields | {"config": spell_as_journals_do(header["config"])})

@@ -49,6 +49,20 @@ def upgrade_options(value: Any) -> Any:
     return _upgrade_block(section)
 
 
+def spell_as_journals_do(config: dict[str, Any]) -> dict[str, Any]:
+    """Return an evaluation's config as the keys of its journals spell it.
+
+    A journal stores only a hash of the config, which cannot be converted.
+
+    >>> spell_as_journals_do({"writing": {"sandbox": {"isolation": "confined"}}})
+    {'writing': {'sandbox': {'isolation': 'best'}}}
+    """
+    sandbox = config["writing"]["sandbox"]
+    if sandbox["isolation"] != "confined":
+        return config
+    return config | {"writing": config["writing"] | {"sandbox": sandbox | {"isolation": "best"}}}
+
+
 def _upgrade_block(section: dict[str, Any]) -> dict[str, Any]:
     """Return a block with a version that still exists. Any other section is returned unchanged."""
     for kind, (stored_option, _) in _NEWEST_VERSIONS.items():

@@ -26,14 +26,16 @@ from dataclasses import dataclass
 
 from tokenmill.errors import VersionError
 
-REVISION = 11
-"""The revision of a new job. Release 0.8.0 was the first to record this value."""
+REVISION = 12
+"""The revision of a new job. Release 0.9.0 was the first to record this value."""
 KEY_ROLES = ("minhash", "dedup_buckets", "dedup_tables")
 """The roles of the jobs that compute the keys and tables for a deduplication's filter."""
 
 _FIRST_REVISION_BY_FORMAT = {"jsonl": 1, "parquet": 1, "mediawiki": 8}
 """For each file format, the first revision that divides a file into the same documents as today's."""
 _FIRST_REVISION_OF_OTHER_FORMATS = 10
+_FIRST_REVISION_OF_KEYS = 11
+"""The first revision whose deduplication keys number the rows of a file as today's filter does."""
 _REPLACED_DOCUMENTS = "the documents that it has read are computed again"
 
 
@@ -142,7 +144,8 @@ def _explain_key_restart(job: JobWork, jobs: Mapping[str, JobWork], restarts: Se
     # A job that is older than its keys was left behind when they were computed again.
     if job.has_outdated_work and not all(jobs[key].has_outdated_work for key in key_jobs):
         return "the keys that it has used were replaced"
-    if job.has_outdated_work and job.role in KEY_ROLES and job.reads_documents:
+    has_other_numbers = job.has_work and job.revision < _FIRST_REVISION_OF_KEYS
+    if has_other_numbers and job.role in KEY_ROLES and job.reads_documents:
         has_same_texts = bool(job.text_writer) and jobs[job.text_writer].has_outdated_work
         if not has_same_texts:
             return "its keys may number the rows differently than the filter does"

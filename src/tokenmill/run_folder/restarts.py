@@ -59,11 +59,11 @@ def warn_of_replaced_versions(nodes: Mapping[str, Node]) -> None:
     for name, node in nodes.items():
         for kind, version in node.folder.read_replaced_versions().items():
             _log.warning(
-                "job %s keeps the work that version %s of the block %s has done. To apply the newest rules "
+                "version %s of the block %s wrote the finished shards of job %s. To apply the newest rules "
                 "to all documents, choose another --run-dir",
-                name,
                 version,
                 kind,
+                name,
             )
 
 

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tools.lib.releases.results import compare_results
 from tools.lib.releases.routes import list_routes
 from tools.lib.releases.side import CheckError, compile_in_process, run_command
 
@@ -41,10 +42,11 @@ def write() -> list[str]:
     return routes
 
 
-def check(*, may_restart: bool = True) -> dict[str, list[str]]:
+def check(*, is_last_release: bool = False) -> dict[str, list[str]]:
     """On this checkout's side: return the faults of each thing that is checked.
 
-    With ``may_restart``, resume may ask to start jobs again, as it does for an old deduplication.
+    A run of the last release must end with the results of the complete run. In a run of an earlier one,
+    resume may ask to start jobs again, as it does for an old deduplication.
     """
     faults = {"the complete run": _open_complete()}
     written: list[str] = []
@@ -52,11 +54,13 @@ def check(*, may_restart: bool = True) -> dict[str, list[str]]:
     for job in _list_jobs(COMPLETE):
         written.clear()
         _restore(STOPPED / job)
-        restarted = _resume(may_restart=may_restart)
+        restarted = _resume(may_restart=not is_last_release)
         run_command("verify", "run")
         kept = [record for record in written if record.split("/")[1].rpartition("-")[0] not in restarted]
         repeated = [f"{record} was made again" for record in kept if (STOPPED / job / record).exists()]
         faults[f"resumed in {job}"] = repeated + _list_unfinished()
+        if is_last_release:
+            faults[f"resumed in {job}"] += compare_results(list_outputs(RUN), list_outputs(COMPLETE))
     for job in _list_jobs(COMPLETE):
         if job.rpartition("-")[0] in _TRAININGS:
             faults[f"taken back in {job}"] = _go_back(job, written)
@@ -70,7 +74,7 @@ def check_last_release() -> dict[str, list[str]]:
     if routes := json.loads(Path("write.json").read_text()):
         offered = list_routes(RUN)
         faults |= {route: [] if route in offered else ["is gone"] for route in routes}
-    return faults | check(may_restart=False)
+    return faults | check(is_last_release=True)
 
 
 def list_outputs(run: Path) -> dict[str, Path]:
