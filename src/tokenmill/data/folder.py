@@ -27,7 +27,7 @@ from tokenmill.data.formats.json_tables import WholeTableError
 from tokenmill.data.formats.lines import stored_text
 from tokenmill.data.formats.office import UnreadableDocumentError, read_office
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
-from tokenmill.data.formats.text_encoding import OtherEncodingError, has_other_encoding
+from tokenmill.data.formats.text_encoding import ENCODING_ADVICE, OtherEncodingError, has_other_encoding
 from tokenmill.data.formats.xlsx import read_xlsx
 from tokenmill.data.source_files.reader import suggest_recipe
 from tokenmill.errors import InputError
@@ -120,7 +120,7 @@ def read_what_is_left(read: _Read, file: BinaryIO, source: ReadContext) -> Itera
 def read_if_decodable(
     read: _Read, found: FileType, file: BinaryIO, source: ReadContext
 ) -> Iterator[ReadItem]:
-    """Yield the documents of a text, CSV or JSON file, unless it is in an encoding that nobody has named.
+    """Yield the documents of a text, CSV or JSON file, unless it is not UTF-8 and no encoding is set.
 
     Such a file is skipped if it is one of the documents of a folder. Otherwise the account fails the job.
     """
@@ -166,8 +166,7 @@ def _skip_undecodable(file: BinaryIO, source: ReadContext) -> None:
         if b"\0" in stored_text(file, source.uncounted()).head:
             source.account.skip_file(source.piece, "binary", "(the file is not text)")
             return
-    detail = "(save it as UTF-8, or name its encoding: --encoding NAME)"
-    source.account.skip_file(source.piece, "unknown_encoding", detail)
+    source.account.skip_file(source.piece, "unknown_encoding", ENCODING_ADVICE)
 
 
 def _expects_rows(config: ReaderConfig) -> bool:

@@ -101,11 +101,14 @@ def test_byte_order_mark_overrides_the_declared_charset(encoding: str) -> None:
 
 
 @pytest.mark.parametrize("language", list(TEXTS))
-def test_utf8_page_with_a_few_invalid_bytes_is_still_decoded_as_utf8(language: str) -> None:
-    payload = page(language, "utf-8")
+@pytest.mark.parametrize("charset", [None, "utf-8", "iso-8859-1"])
+def test_utf8_page_with_a_few_invalid_bytes_is_still_decoded_as_utf8(
+    language: str, charset: str | None
+) -> None:
+    payload = page(language, "utf-8") + TEXTS[language].encode()
     cut = payload.index(b"<p>") + 3
     broken = payload[:cut] + b"\xc3 \xff" + payload[cut:]
-    text, encoding = decode_html(broken, "utf-8")
+    text, encoding = decode_html(broken, charset)
     assert (encoding, text.count("\ufffd")) == ("utf-8", 2)
     assert TEXTS[language] in text
 

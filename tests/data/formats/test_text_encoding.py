@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from tokenmill.data.formats.account import Account
-from tokenmill.data.readers import ReaderConfig, read_documents
+from tokenmill.data.formats.account import Account, WholeInput
+from tokenmill.data.readers import ReaderConfig, read_again, read_documents
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Job, Piece, Tolerance
 
@@ -96,6 +96,72 @@ def test_rare_invalid_texts_are_stray_bytes_only_if_the_other_texts_show_utf8(
     account = Account()
     list(read_documents(whole(path), None, account))
     assert bool(account.other_encodings) == is_refused
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.html"])
+@pytest.mark.parametrize("padding", [0, 70_000], ids=["in the head", "after the head"])
+@pytest.mark.parametrize("text", ["café", LATIN[0]])
+def test_named_encoding_leaves_a_utf8_file_with_a_stray_byte_alone(
+    tmp_path: Path, whole: Whole, name: str, padding: int, text: str
+) -> None:
+    path = tmp_path / name
+    path.write_bytes(b"a" * padding + text.encode() + b" \x80 end")
+    account = Account()
+    [document] = read_documents(whole(path), ReaderConfig(encoding="cp1252"), account)
+    assert document.text[padding:] == f"{text} \ufffd end"
+    assert account.noted == {"replaced_bytes": 1}
+
+
+@pytest.mark.parametrize("encoding", ["", "utf-8", "UTF8", "cp1252"])
+def test_surrogate_pairs_written_as_bytes_are_joined_in_every_reading(
+    tmp_path: Path, whole: Whole, encoding: str
+) -> None:
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(b'{"text": "smile \xed\xa0\xbd\xed\xb8\x80"}\n')
+    [piece] = whole(path)
+    config = ReaderConfig(encoding=encoding)
+    for documents in (read_documents([piece], config), read_again(piece, config)):
+        assert [document.text for document in documents] == ["smile 😀"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "written", "named"),
+    [
+        ("utf-8", "cp1251", "cp1251"),
+        ("utf-8", "cp932", "cp932"),
+        ("utf-8", "utf-16-le", "utf-16-le"),
+        ("utf-8", "utf-16", "cp1251"),
+        ("koi8-r", "koi8-r", "cp1251"),
+        ("koi8-r", "koi8-r", "utf-16-le"),
+        ("koi8-r", "koi8-r", ""),
+    ],
+)
+def test_html_file_is_in_the_named_encoding_unless_it_declares_another_than_utf8(
+    tmp_path: Path, whole: Whole, declared: str, written: str, named: str
+) -> None:
+    path = tmp_path / "a.html"
+    page = f'<meta charset="{declared}"><p>{RUSSIAN[0]}</p>'
+    path.write_bytes(page.encode(written))
+    [piece] = whole(path)
+    config = ReaderConfig(encoding=named)
+    for documents in (read_documents([piece], config), read_again(piece, config)):
+        assert [document.text for document in documents] == [page]
+
+
+def test_html_file_that_wrongly_declares_utf8_is_refused_alone_and_skipped_in_a_folder(
+    tmp_path: Path, whole: Whole
+) -> None:
+    page = f'<meta charset="utf-8"><p>{RUSSIAN[0]}</p>'
+    (tmp_path / "old.html").write_bytes(page.encode("cp1251"))
+    (tmp_path / "new.html").write_bytes(page.encode())
+    pieces = whole(tmp_path / "old.html", tmp_path / "new.html")
+    account = Account()
+    list(read_documents(pieces[:1], None, account))
+    with pytest.raises(FormatError, match=r"(?s)old\.html.*--encoding"):
+        account.check_encodings()
+    account = Account(find_input=lambda _: WholeInput(pieces=pieces))
+    assert [document.text for document in read_documents(pieces, None, account)] == [page]
+    assert account.skipped == {"unknown_encoding": 1}
 
 
 def test_an_unknown_encoding_is_refused() -> None:

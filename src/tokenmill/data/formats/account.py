@@ -14,7 +14,8 @@ from dataclasses import dataclass, field, replace
 from tokenmill.data.document import Document
 from tokenmill.data.formats.packed_lines import PackedLines
 from tokenmill.data.formats.progress import ReadProgress
-from tokenmill.data.formats.text_encoding import ByteCounts, OtherEncodingError
+from tokenmill.data.formats.text_encoding import OtherEncodingError
+from tokenmill.data.text.stray_bytes import ByteCounts
 from tokenmill.errors import FormatError, TokenmillError
 from tokenmill.run_folder.jobs.job import Job, Piece
 from tokenmill.run_folder.listing.file_types import InputKind, InputSurvey, find_type, survey_input

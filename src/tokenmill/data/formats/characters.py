@@ -10,6 +10,7 @@ from typing import Any
 
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.text_encoding import is_wide_encoding
+from tokenmill.data.text.stray_bytes import is_mostly_utf8, names_utf8
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -17,7 +18,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 def repair_strings(value: Any, encoding: str, account: Account) -> Any:
     """Return a JSON value in which every string can be encoded as UTF-8.
 
-    Strings with invalid bytes are decoded with ``encoding``, if it is given.
+    A string that is not UTF-8, even apart from stray bytes, is decoded with ``encoding``, if that is given.
     """
     if isinstance(value, str):
         return _repair_text(value, encoding, account) if _SURROGATE.search(value) else value
@@ -38,7 +39,8 @@ def _repair_text(text: str, encoding: str, account: Account) -> str:
     except UnicodeEncodeError:
         # Some surrogate does not stand for an invalid byte, so it is half of a UTF-16 pair.
         return _join_surrogates(text, account)
-    if encoding and not is_wide_encoding(encoding):
+    is_named = bool(encoding) and not is_wide_encoding(encoding)
+    if is_named and not names_utf8(encoding) and not is_mostly_utf8(data):
         decoded = data.decode(encoding, "replace")
         if "\ufffd" in decoded:
             account.note("replaced_bytes")
@@ -47,7 +49,10 @@ def _repair_text(text: str, encoding: str, account: Account) -> str:
         return _join_surrogates(data.decode("utf-8", "surrogatepass"), account)
     except UnicodeDecodeError:
         repaired = data.decode("utf-8", "replace")
-    account.replace(data)
+    if is_named:
+        account.note("replaced_bytes")
+    else:
+        account.replace(data)  # too many such texts fail the job, which then asks for the encoding
     return repaired
 
 

@@ -11,10 +11,13 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from tokenmill.data.text.stray_bytes import ByteCounts, is_mostly_utf8, names_utf8
 from tokenmill.errors import FOR_ONE_JOB, FormatError
 from tokenmill.storage import find_byte_order_mark
 
 HEAD_BYTES = 1 << 16
+ENCODING_ADVICE = "(save it as UTF-8, or name its encoding: --encoding NAME)"
+"""The detail that is logged for a file that is skipped as ``unknown_encoding``."""
 _LINE_END = re.compile(rb"\r?\n|\r(?!\n|$)")
 """Matches a line end. A CR at the end of the bytes does not count, since an LF may follow it."""
 _ZEROS = re.compile(rb"\0+")
@@ -23,9 +26,6 @@ _MIN_ZERO_SHARE = 0.025
 _MAX_STRAY_ZEROS = 2
 _PADDING = b"\0" * 8
 """Binary and damaged files have such runs of zero bytes, and UTF-16 and UTF-32 text does not."""
-_INVALID = re.compile("[\udc80-\udcff]{1,4}")  # one broken character has up to four bytes
-_MIN_VALID = 4
-"""Valid non-ASCII characters per invalid sequence that a text needs to count as UTF-8."""
 _ENOUGH_CHARACTERS = 10_000
 """Number of non-ASCII characters after which the rest of a file need not be checked."""
 
@@ -60,32 +60,6 @@ class OtherEncodingError(FormatError):
         )
 
 
-@dataclass(kw_only=True)
-class ByteCounts:
-    """Counts of the valid and invalid UTF-8 sequences in some bytes."""
-
-    num_invalid: int = 0
-    """The number of invalid byte sequences."""
-    num_valid: int = 0
-    """The number of valid non-ASCII characters."""
-
-    def add(self, data: bytes) -> None:
-        """Count some more bytes."""
-        if data.isascii():
-            return
-        try:
-            text = data.decode("utf-8", "surrogatepass")  # ``characters`` joins such surrogates
-        except UnicodeDecodeError:
-            text, num_invalid = _INVALID.subn("", data.decode("utf-8", "surrogateescape"))
-            self.num_invalid += num_invalid
-        self.num_valid += len(text) - len(text.encode("ascii", "ignore"))
-
-    @property
-    def is_other_encoding(self) -> bool:
-        """Whether the invalid bytes are too many to be stray bytes in UTF-8."""
-        return self.num_invalid > 1 and self.num_valid < _MIN_VALID * self.num_invalid
-
-
 def has_other_encoding(blocks: Iterable[bytes | None]) -> bool:
     """Return whether a whole text has too many invalid bytes to be UTF-8."""
     counts = ByteCounts()
@@ -112,7 +86,7 @@ def form_of(head: bytes, encoding: str = "", url: str = "") -> TextForm:
         if name != "utf-8" and not name.endswith(("-le", "-be")):
             raise OtherEncodingError.for_files(url, "utf-16-le")
     if not name:
-        name = "utf-8" if not encoding or _is_utf8(head) else encoding
+        name = "utf-8" if not encoding or names_utf8(encoding) or _is_utf8(head) else encoding
         if b"\0" not in head and is_wide_encoding(name):
             raise OtherEncodingError.for_files(url)
     try:
@@ -139,10 +113,13 @@ def _has_wide_characters(head: bytes) -> bool:
 
 
 def _is_utf8(head: bytes) -> bool:
+    """Return whether the start of a text is UTF-8, apart from stray bytes."""
     try:
         codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
-        return False
+        # A character that the end of the head cuts in two is not a stray byte.
+        text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(head)
+        return is_mostly_utf8(text.encode("utf-8", "surrogateescape"))
     return True
 
 

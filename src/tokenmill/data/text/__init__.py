@@ -7,5 +7,6 @@ sentence_ends    lists the characters that end a sentence
 encodings        detects the encoding of a web page
 html_detection   recognizes a text that is a web page
 utf8             checks that bytes are valid UTF-8, without decoding them
+stray_bytes      distinguishes UTF-8 with stray bytes from another encoding
 mapped           maps files into memory
 """

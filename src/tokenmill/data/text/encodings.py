@@ -8,18 +8,27 @@ w3lib decodes the others by section 13.2.3 of the HTML Standard. Files of text o
 import codecs
 
 from tokenmill.base.extras import optional
+from tokenmill.data.text.stray_bytes import is_mostly_utf8
 
 
-def decode_html(payload: bytes, charset: str | None) -> tuple[str, str]:
+def decode_html(payload: bytes, charset: str | None, *, fallback: str = "") -> tuple[str, str]:
     """Decode a web page, and return its text and Python's name of its encoding.
 
-    ``charset`` is the encoding that the server declared. Undecodable bytes become U+FFFD, and NUL is removed.
+    ``charset`` is the encoding that the server declared. ``fallback`` is Python's name of the encoding of a
+    page that is not UTF-8, and has neither a byte order mark nor a tag that declares another encoding.
+    Undecodable bytes become U+FFFD, and NUL is removed.
     """
     text = _read_utf8(payload)
     if text is not None:
         text = text.removeprefix("\ufeff")
         return text.replace("\0", "") if b"\0" in payload else text, "utf-8"  # bytes are faster to search
     w3lib = optional("w3lib.encoding", "decoding web pages that are not UTF-8")
+    if is_mostly_utf8(payload):
+        charset = "utf-8"  # w3lib would take one stray byte as proof of another encoding
+    elif fallback and not w3lib.read_bom(payload)[0]:
+        declared = w3lib.html_body_declared_encoding(payload)
+        if declared in (None, "utf-8"):
+            return payload.decode(fallback, "replace").replace("\0", ""), codecs.lookup(fallback).name
     content_type = f"text/html; charset={charset}" if charset else None
     encoding, decoded = w3lib.html_to_unicode(content_type, payload)
     return decoded.replace("\0", ""), encoding
