@@ -75,6 +75,10 @@ def test_human_chosen_passwords_and_keys_with_symbols_are_redacted(value):
         ),
         ("a.py", "url = 'postgres://bob:{}@host'", "opensesame"),
         ("a.yml", "password: {}\n", "opensesame"),
+        ("a.sh", "MESSAGE_BROKER_PASSWORD={}\n", "sunshine"),
+        ("a.sh", "LABEL_STUDIO_PASSWORD={}\n", "12345678"),
+        ("a.py", 'paramiko_password = "{}"', "sunshine"),
+        ("a.py", 'params.password = "{}"', "sunshine"),
     ],
 )
 def test_password_of_plain_words_or_digits_is_redacted(path, form, value):
@@ -107,6 +111,7 @@ def test_password_of_plain_words_or_digits_is_redacted(path, form, value):
         ),
         ("a.json", '{"forgotPassword": "Forgot it?", "oldPassword": "Kata sandi lama"}'),
         ("a.py", 'ERR_PASSWORD = "must be at least 8 characters"; KEY_PASSWORD = "pw_field"'),
+        ("a.py", 'ERROR_WEAK_PASSWORD = "is too short"; errors.password = "mismatch"'),
         ("a.css", ".sk-toggleable__label-arrow-before-hover-state {}"),
     ],
 )

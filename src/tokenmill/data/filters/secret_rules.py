@@ -61,10 +61,14 @@ _NO_PASSWORD = lazy_pattern(
 )
 """Matches what stands in a password's place without being one: a reference, a label or a type."""
 _LABEL_PREFIX = lazy_pattern(
-    r"(?i)(?<![a-z])(?:err|msg|message|label|lbl|hint|title|prompt|forg[eo]t|invalid|wrong|incorrect|missing"
-    r"|enter(?!pr)|show|hide|field|param|column)[\w.-]*\Z"
+    r"(?i)(?<![a-z])(?:(?:err|error|msg|message|label|lbl|hint|title|prompt)s?|forg[eo]t|forgotten|invalid"
+    r"|wrong|incorrect|missing|enter|show|hide|field|param|column)"
+    r"(?:[_.-]?(?:new|old|current|confirm|repeat|weak|short|empty|bad|no))?[_.-]?\Z"
 )
-"""Matches the start of a name whose value is a message or a field's name, as in ``ERR_PASSWORD``."""
+"""Matches the words directly before "password" in a name whose value is a message or a field's name.
+
+So it matches in ``ERR_PASSWORD`` and ``ERR_WEAK_PASSWORD``, but not in ``MESSAGE_BROKER_PASSWORD``.
+"""
 _LINE_END = lazy_pattern(r"[ \t]*(?:[\r\n<]|$)")
 _SETTINGS_LANGUAGES = ("Dockerfile", "INI", "Java Properties", "Shell", "XML", "YAML")
 _WORD = r"(?:[A-Z]?[a-z]+\d{0,3}|[A-Z]+\d{0,3}|\d{1,4})"
