@@ -84,12 +84,6 @@ _MIN_IPV6_GROUPS = 3
 With fewer, it is a whole network, or a slice such as ``[2048::2]``.
 """
 
-_CARD = lazy_pattern(
-    r"[2-6][0-9]{3}(?<![0-9A-Za-z_/+]....)(?<![0-9][.-]....)"
-    r"(?:(?<![0-9],....)|(?=[0-9]{10,15},\w))"  # not after a decimal comma, but in a row of CSV
-    r"(?:[0-9]{10,15}|([ \xa0-])(?:[0-9]{4}\1[0-9]{4}\1[0-9]{4}|[0-9]{6}\1[0-9]{4,5}))"
-    r"(?![0-9A-Za-z_]|[.-][0-9A-Za-z])"
-)
 _ISSUERS = lazy_pattern(
     r"""4\d{15}(?:\d{3})?                                               # Visa
     | (?:5[1-5]\d\d|222[1-9]|22[3-9]\d|2[3-6]\d\d|27[01]\d|2720)\d{12}  # Mastercard
