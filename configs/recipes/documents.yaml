@@ -55,7 +55,8 @@ jobs:
     config:
       reader: {input_kind: documents}
       blocks:
-        - {kind: extract, only_html: true, table_cells: false}  # a table's cell may quote HTML as source code
+        # A table's cell may quote HTML as source code.
+        - {kind: extract, extractor: fast, only_html: true, table_cells: false}
         - {kind: ftfy, unescape_in_cells: false}
         - {kind: language, languages: []}
         - kind: gopher_repetition

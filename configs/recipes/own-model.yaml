@@ -31,7 +31,7 @@ jobs:
     inputs: {source: documents}
     config:
       blocks:
-        - {kind: extract, only_html: true}
+        - {kind: extract, extractor: fast, only_html: true}
         - {kind: ftfy}
         - {kind: language, languages: []}
         - kind: gopher_repetition

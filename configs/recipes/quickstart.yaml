@@ -25,7 +25,7 @@ jobs:
     config:
       keep_structure: true
       blocks:
-        - {kind: extract, extractor: fast}
+        - {kind: extract, extractor: fast, only_html: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
 
   filter:

@@ -46,7 +46,7 @@ jobs:
       blocks:
         - {kind: url, list_path: "input:lists"}
         - {kind: page_language, model_path: "${inputs.language_model}", languages: [en]}
-        - {kind: extract, extractor: fast}
+        - {kind: extract, extractor: fast, only_html: true}
         - {kind: language, model_path: "${inputs.language_model}", languages: [en], threshold: 0.65}
         - {kind: consent, unrecorded: keep}  # drops opt-outs; warns of documents that are no web pages
     sharding: {over: source}

@@ -486,15 +486,15 @@ def test_tokenizing_raw_html_pages_gives_a_warning(tmp_path: Path, documents: Pa
     assert "tags and scripts, in 1 document." in figure["rows"][0][0]
 
 
-def test_documents_without_text_are_kept_and_counted_in_a_warning(tmp_path: Path, documents: Path) -> None:
+def test_documents_with_empty_text_are_left_out_and_counted(tmp_path: Path, documents: Path) -> None:
     rows = [Document("first", ""), Document("second", "Pears"), Document("third", "")]
     source = documents_file(tmp_path, rows, "rows.jsonl.zst")
     task = task_for(tmp_path / "rows", documents=[source], tokenizer=[trained(tmp_path, documents)])
     run(TokenizeConfig(), task)
     counters = task.counters.values
-    assert counters["train_documents"] + counters["heldout_documents"] == 3
-    [figure] = build_text_warnings("tokens", counters)
-    assert "no text to tokenize in 2 documents" in figure["rows"][0][0]
+    assert counters["train_documents"] + counters["heldout_documents"] == 1
+    assert counters["empty_texts_left_out"] == 2
+    assert not build_text_warnings("tokens", counters)
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,6 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-import numpy as np
-
 from tokenmill.data.code.layout import RepositoryLayout, encode_repositories
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import list_field
@@ -66,8 +64,6 @@ class BatchEncoder:
         # Update the counts last, since the guard repeats a batch that fails and would count it twice.
         if num_pages := _count_raw_pages(valid, utf8):
             self._task.counters.add("html_documents", num_pages)
-        if not self._layout and not all(utf8):  # an empty file of a repository still has its name
-            self._task.counters.add("empty_text_documents", utf8.count(b""))
         self._num_bytes += sum(map(len, utf8))
         self._num_slow_bytes += tokenizer.num_slow_bytes - slow_before
         return valid, ids
@@ -103,8 +99,6 @@ class BatchEncoder:
         if encoded is None:
             return None
         encoded = encoded.between(self._tokenizer.special.begin, ())
-        if not sizes.all():
-            self._task.counters.add("empty_text_documents", int(np.count_nonzero(sizes == 0)))
         self._num_bytes += int(sizes.sum())
         return encoded
 

@@ -43,7 +43,9 @@ _FOOTER = struct.Struct("<IBI")  # number of frames, descriptor flags, magic num
 _NAME = b"TMDOCS"
 # JSON escapes. The backslash comes first, so that the backslashes of the other escapes are not doubled.
 _ESCAPES = ((b"\\", rb"\\"), (b'"', rb"\""), (b"\n", rb"\n"), (b"\r", rb"\r"), (b"\t", rb"\t"))
-_SORTED_LINE = orjson.OPT_APPEND_NEWLINE | orjson.OPT_SORT_KEYS
+_NUMPY = orjson.OPT_SERIALIZE_NUMPY  # a user's code may store a model's score in the metadata
+_LINE = orjson.OPT_APPEND_NEWLINE | _NUMPY
+_SORTED_LINE = _LINE | orjson.OPT_SORT_KEYS
 _MAX_KEY_ORDERS = 64  # cached orders of metadata keys; the rows of one table have only a few
 _RARE_CONTROLS = bytes(code for code in range(0x20) if code not in b"\n\r\t")
 
@@ -175,8 +177,9 @@ def dump_metadata(document: Document) -> bytes:
     For a document made from a table row, nested objects keep the order of their keys.
     """
     if document.row_layout is None:
-        return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS)
-    return orjson.dumps(add_layout(document.metadata, build_layout_metadata(document.row_layout)))
+        return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS | _NUMPY)
+    metadata = add_layout(document.metadata, build_layout_metadata(document.row_layout))
+    return orjson.dumps(metadata, option=_NUMPY)
 
 
 def build_layout_metadata(layout: RowLayout) -> dict[str, Any]:
@@ -236,7 +239,7 @@ def _append_lines(buffer: bytearray, documents: Iterable[Document]) -> None:
             if document.row_layout is not layout:
                 layout = document.row_layout
                 layout_metadata = build_layout_metadata(layout) if layout else {}
-                option = orjson.OPT_APPEND_NEWLINE if layout else _SORTED_LINE
+                option = _LINE if layout else _SORTED_LINE
             if layout_metadata:
                 metadata = add_layout(metadata, layout_metadata) if metadata else layout_metadata
             value = {"id": document.id, "metadata": metadata, "text": text, "url": document.url}

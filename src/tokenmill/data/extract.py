@@ -56,7 +56,7 @@ class ExtractConfig:
     variant: Literal["default", "dclm"] = added("default")
     """With ``dclm``, also remove URLs, IP addresses and runs of empty lines, as DCLM does."""
     only_html: bool = added(False)
-    """Extract only texts that begin like HTML pages, and leave others as they are."""
+    """Extract only the pages of web archives and HTML files, and texts that begin like HTML."""
     table_cells: bool = added(True)
     """Also extract the HTML in the cells of CSV, Excel, JSON, Parquet and Arrow files.
 
@@ -128,7 +128,7 @@ class Extract(Filter, takes_batches=True):
         is_exempt_row = not self._config.table_cells and document in self._rows
         if is_exempt_row and is_whole_page(document.text):
             self.tally.event(_SPARED_PAGES)
-        if is_exempt_row or (self._config.only_html and not is_html(document.content)):
+        if is_exempt_row or (self._config.only_html and not self._is_page(document)):
             return None if document.text.strip() else "no_text"
         try:
             if self._config.extractor == "fast":
@@ -143,6 +143,10 @@ class Extract(Filter, takes_batches=True):
         text = dclm_rules.clean(result.text) if self._config.variant == "dclm" else result.text
         document.text = text.strip()
         return None if document.text else "no_text"
+
+    def _is_page(self, document: Document) -> bool:
+        # A real page may begin with anything, such as the warning of a server's script.
+        return self._rows.is_raw_page(document) or is_html(document.content)
 
     def judge_row(self, document: Document) -> str | None:
         """Extract the main text from the text columns of a table row, and drop the row if none remains."""

@@ -14,9 +14,16 @@ class TableRows:
     """
 
     def __init__(self, pieces: Iterable[Piece]) -> None:
-        self._table_files = {
-            piece.file_index for piece in pieces if find_type(piece.url).format in ROW_FORMATS
-        }
+        formats = {piece.file_index: find_type(piece.url).format for piece in pieces}
+        self._table_files = {index for index, name in formats.items() if name in ROW_FORMATS}
+        self._other_files = formats.keys() - self._table_files
+
+    def is_raw_page(self, document: Document) -> bool:
+        """Return whether this job has read a document as a page, from a web archive or an HTML file."""
+        # Only the readers of pages record both keys. The keys stay after the extraction, but the document is
+        # then read from a file of rows.
+        is_marked = "encoding" in document.metadata and "opt_outs" in document.metadata
+        return is_marked and document.row_layout is None and document.file_index in self._other_files
 
     def __contains__(self, document: Document) -> bool:
         layout = document.row_layout

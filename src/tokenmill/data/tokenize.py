@@ -24,7 +24,7 @@ from tokenmill.data.batch_encoder import BatchEncoder
 from tokenmill.data.batches import cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input
 from tokenmill.data.document import Document
-from tokenmill.data.document_columns import list_field, list_file_indices
+from tokenmill.data.document_columns import DocumentColumns, list_field, list_file_indices
 from tokenmill.data.formats.account import Account
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import (
@@ -34,6 +34,7 @@ from tokenmill.data.heldout import (
     without_heldout_copies,
 )
 from tokenmill.data.loss_spans import label_mask
+from tokenmill.data.packed_texts import list_lengths
 from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.removal_rules.later_jobs import without_removed
 from tokenmill.data.source_names import group_by_source
@@ -356,27 +357,40 @@ def _add_chosen(
 
 
 def encode_documents(
-    task: Task, config: TokenizeConfig, tokenizer: Tokenizer, documents: Iterator[Document] | None = None
+    task: Task,
+    config: TokenizeConfig,
+    tokenizer: Tokenizer,
+    documents: Iterator[Document] | None = None,
+    *,
+    keeps_empty: bool = False,
 ) -> Iterator[tuple[list[Document], Encoded]]:
     """Yield batches of documents with their token ids, including the begin and end tokens.
 
-    ``documents`` defaults to the documents of the task's shard. The fast encoder is compared with
-    ``tokenizers`` on a sample of the first documents.
+    ``documents`` defaults to the documents of the task's shard. Those with an empty text are left out,
+    unless ``keeps_empty`` is set. The fast encoder is compared with ``tokenizers`` on a sample of the first
+    documents.
     """
     if documents is None:
         batches = _read_shard(task, config, tokenizer)
     else:
         batches = cut_batches(without_removed(task, documents), config.batch_documents)
-    for batch, encoded in _encode_batches(task, config, tokenizer, batches):
+    for batch, encoded in _encode_batches(task, config, tokenizer, batches, keeps_empty=keeps_empty):
         yield list(batch), encoded
 
 
 def _encode_batches(
-    task: Task, config: TokenizeConfig, tokenizer: Tokenizer, batches: Iterator[Sequence[Document]]
+    task: Task,
+    config: TokenizeConfig,
+    tokenizer: Tokenizer,
+    batches: Iterator[Sequence[Document]],
+    *,
+    keeps_empty: bool = False,
 ) -> Iterator[tuple[Sequence[Document], Encoded]]:
     """Yield each batch's valid documents with their token ids, and report the encoders at the end."""
     encoder = BatchEncoder(task, tokenizer, config.repositories, append_end_token=config.append_end_token)
     batches = without_heldout_copies(batches, config.heldout_share, task)
+    if not (keeps_empty or config.repositories):  # an empty file of a repository still has its name
+        batches = _without_empty_texts(batches, task)
     results = DocumentGuard(task, "tokenizer").batches(batches, encoder.encode)
     encoded_batches = ((valid, encoded) for _, (valid, encoded) in results if valid)
     if config.min_heldout_documents:
@@ -384,6 +398,23 @@ def _encode_batches(
     else:
         yield from encoded_batches
     encoder.report()
+
+
+def _without_empty_texts(batches: Iterator[Sequence[Document]], task: Task) -> Iterator[Sequence[Document]]:
+    """Yield the batches without the documents whose text is empty, and count those documents."""
+    for batch in batches:
+        lengths = list_lengths(list_field(batch, "text"))
+        if all(lengths):
+            yield batch
+            continue
+        task.counters.add("empty_texts_left_out", lengths.count(0))
+        has_text = [length > 0 for length in lengths]
+        if not any(has_text):
+            continue
+        if isinstance(batch, DocumentColumns):
+            yield batch.select(has_text)
+        else:
+            yield list(itertools.compress(batch, has_text))
 
 
 def _open_account(task: Task, config: TokenizeConfig, tokenizer: Tokenizer) -> Account:

@@ -82,8 +82,7 @@ _SHORTHANDS = {
 _TASKS = {
     **_SHORTHANDS,
     "ppo": "rlhf --method ppo",
-    # Without the switch, plain text would be parsed as HTML, and lose what follows a "<".
-    "filter clean": "web --only-html",
+    "filter clean": "web",
     "tokenizer": "tokens --vocab-size 32000",
 }
 """The recipe and flags that the error for an unknown recipe suggests, by space-separated task names."""

@@ -2,6 +2,7 @@
 
 import gzip
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,6 +71,21 @@ def test_extract_block_with_only_html_leaves_plain_text_unchanged() -> None:
     assert page.text.startswith("Ein Satz über den Fluß")
     assert "<" not in page.text
     assert block.tally.dropped == {"no_text": 1}
+
+
+@pytest.mark.not_quick
+def test_only_html_extracts_a_page_that_begins_with_text_but_not_its_stored_text(tmp_path: Path) -> None:
+    (tmp_path / "page.html").write_text(f"Warning: headers already sent<br>{PAGE}", encoding="iso-8859-1")
+    [page], _ = read(tmp_path / "page.html")
+    config = ExtractConfig(extractor="fast", only_html=True)
+    piece = Piece(url="page.html", name="page.html", file_index=3, start=0, end=1, num_bytes=1)
+    assert Extract(config, [piece]).judge(page) is None
+    assert "Fluß" in page.text
+    assert "<" not in page.text
+
+    page.text = "Include <vector> for std::vector<int>."
+    assert Extract(config, [replace(piece, url="00000.jsonl.zst")]).judge(page) is None
+    assert page.text == "Include <vector> for std::vector<int>."
 
 
 def test_oversized_gzipped_html_is_skipped_without_full_decompression(tmp_path):

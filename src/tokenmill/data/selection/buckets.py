@@ -158,7 +158,7 @@ def _with_tokens(documents: Iterator[Document], task: Task) -> Iterator[tuple[Do
         return
     config = TokenizeConfig(heldout_share=0)
     tokenizer = load_tokenizer(task, "tokenizer", config.end_token)
-    for batch, encoded in encode_documents(task, config, tokenizer, documents):
+    for batch, encoded in encode_documents(task, config, tokenizer, documents, keeps_empty=True):
         yield from zip(batch, np.diff(encoded.ends, prepend=0).tolist(), strict=True)
 
 

@@ -21,8 +21,6 @@ A dataset about programming, for example, legitimately quotes a few pages.
 _TEXT_WARNINGS = {
     "html_documents": "Raw HTML was tokenized, with its tags and scripts, in {}. To get the text of pages, "
     "first run a recipe with the `extract` block, such as own-model or web.",
-    "empty_text_documents": "There was no text to tokenize in {}, so the shards hold only their begin and "
-    "end tokens, if any. To leave them out, remove the rows without text from the original input.",
     "dedup/rows_without_text": "There was no text to compare in {}, and such rows are all kept. To compare "
     "more columns: --text-column NAME NAME.",
     "batch/rows_without_text": "The prompt column is empty in {}, so the answer is empty too.",
