@@ -1,9 +1,12 @@
 """The examples of docs/reference/api.md print what the page shows, and its names are exported."""
 
+import ast
 import importlib
+import inspect
 import pkgutil
 import re
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -31,10 +34,17 @@ def test_every_dotted_name_in_api_reference_is_importable() -> None:
         pkgutil.resolve_name(name)
 
 
+def list_exported(module: ModuleType) -> set[str]:
+    """Return the names in a module's ``__all__``, and those that it does not merely import."""
+    imports = [node for node in ast.parse(inspect.getsource(module)).body if isinstance(node, ast.ImportFrom)]
+    imported = {alias.name for node in imports for alias in node.names if not alias.asname}
+    return (vars(module).keys() - imported) | set(getattr(module, "__all__", ()))
+
+
 def test_every_name_in_api_reference_is_exported_by_its_module() -> None:
     assert len(TABLE) > 15
     listed = [(module, re.findall(r"`(\w+)`", cell)) for module, cell in TABLE]
     for name, names in [*listed, *((module, names.split(", ")) for module, names in IMPORTS)]:
         module = importlib.import_module(name)
         assert module.__name__ == name, "the page names a module that has moved"
-        assert set(names) <= vars(module).keys(), name
+        assert set(names) <= list_exported(module), name

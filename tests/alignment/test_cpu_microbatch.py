@@ -7,7 +7,7 @@ import pytest
 import torch
 from tools.lib.alignment_jobs import METHODS, run_task, task_of, write_sizes
 
-from tokenmill.alignment import cpu_microbatch
+from tokenmill.alignment import cpu_microbatch, model
 from tokenmill.alignment.configs import OfflineConfig
 from tokenmill.alignment.planning.fit import CPU_RESERVED_BYTES, choose, setup_of
 from tokenmill.alignment.session import open_session
@@ -95,6 +95,19 @@ def test_job_resumed_with_other_memory_ends_with_the_same_weights(
     torch.testing.assert_close(resumed, weights(train("undisturbed", first)), rtol=0, atol=0)
     other = weights(train("other", later))
     assert not all(torch.equal(value, other[name]) for name, value in resumed.items())  # the size matters
+
+
+def test_planned_microbatch_size_is_a_limit_and_not_an_average(small, tmp_path, monkeypatch):
+    divisions = []
+    balanced = model.balanced
+
+    def note(sizes, capacity, multiple, *, is_limit):
+        divisions.append((capacity, is_limit))
+        return balanced(sizes, capacity, multiple, is_limit=is_limit)
+
+    monkeypatch.setattr(model, "balanced", note)
+    run_task("sft", SHORT | {"num_steps": 1}, with_memory(tmp_path, small["conversations"], MUCH))
+    assert divisions == [(1024, True)]
 
 
 def test_job_that_continues_a_checkpoint_keeps_the_size_of_its_writer(small, tmp_path):

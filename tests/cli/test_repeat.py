@@ -150,6 +150,25 @@ def test_repeat_works_on_a_moved_run_without_its_module_recipe_and_input(executo
         mill(line)
 
 
+def test_repeated_run_is_repaired_and_resumed_after_its_original_is_deleted():
+    mill("run mine.yaml --run-dir first")
+    mill("repeat first --run-dir again")
+    shutil.rmtree("first")
+    next(Path("again").glob("latest/second/text/a.*")).resolve().unlink()
+    mill("verify again --repair")
+    mill("resume again")
+    assert read_result("again") == "in++"
+
+
+def test_second_repeat_into_the_same_folder_follows_a_changed_original():
+    mill("run mine.yaml --run-dir first")
+    mill("repeat first --run-dir again")
+    Path("other.txt").write_text("other")
+    mill("run mine.yaml --run-dir first --set inputs.text=other.txt")
+    mill("repeat first --run-dir again")
+    assert read_result("again") == "other++"
+
+
 def test_repeat_uses_the_module_versions_that_produced_the_results_not_later_edits(package):
     mill("run mine.yaml --run-dir run")
     (package / "word.txt").write_text("-")

@@ -127,6 +127,7 @@ def test_published_core_file_names_map_to_core_tasks_only_in_the_core_suite(tmp_
         (CHOICES[:10], "too few rows"),
         ([*CHOICES, {"goal": "a"}], "commonsense_reasoning/piqa.jsonl"),
         ([*CHOICES, CHOICES[0] | {"gold": 2}], "not one of the choices"),
+        ([*CHOICES, CHOICES[0] | {"gold": -1}], "not one of the choices"),
         ([*CHOICES, CHOICES[0] | {"gold": 1.0}], "does not have the format of the task"),
     ],
 )

@@ -13,6 +13,7 @@ from tokenmill.evaluation.grading.sandbox import SandboxConfig
 from tokenmill.migrations.options import upgrade_options
 from tokenmill.migrations.records import upgrade_definition
 from tokenmill.migrations.written_options import upgrade_overrides, upgrade_recipe_text
+from tokenmill.run_folder.files.checkpoint_index import state_of
 from tokenmill.training.parallel_config import ParallelConfig
 
 
@@ -37,6 +38,12 @@ def test_stored_section_is_converted_wherever_it_is_nested(stored, expected):
     assert job["config"] == {"parts": [plain(expected)]}
     assert build(type(expected), job["config"]["parts"][0], "job") == expected
     assert upgrade_definition(job) == job
+
+
+def test_config_in_a_checkpoint_is_converted():
+    config = {"parallel": {"context_order": "zigzag", "shard_optimizer": False}}
+    state = state_of({"step": 1, "consumed_tokens": 8, "model": {}, "extra": {"config": config}})
+    assert state.extra["config"] == {"parallel": {"context_order": "zigzag", "sharding": "none"}}
 
 
 def test_custom_options_with_the_same_names_are_left_alone():

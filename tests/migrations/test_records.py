@@ -60,6 +60,28 @@ def test_job_identity_is_unchanged_when_its_entry_function_moves(module):
     assert identity_of(Job(name="a", entry=f"tokenmill.{module}.run"), {}) == released
 
 
+def test_job_identity_is_unchanged_when_an_entry_named_in_its_config_moves():
+    def identity(entry):
+        return identity_of(Job(name="a", entry="a.run", config={"definition": {"entry": entry}}), {})
+
+    assert identity(OLD) == identity(NEW) != identity("b.run")
+
+
+def test_job_record_without_a_revision_has_the_first_one(tmp_path):
+    store(tmp_path, Job(name="a", entry="a.run"))
+    path = Path(folders_of(str(tmp_path))["a"].url, "job.yaml")
+    record = json.loads(path.read_text())
+    del record["revision"]
+    path.write_text(json.dumps(record))
+    assert folders_of(str(tmp_path))["a"].revision == 1
+
+
+def test_job_record_gets_the_version_of_its_driver_and_loses_its_former_config():
+    job = {"entry": "a.run", "config": {}}
+    stored = {"job": job | {"former_config": {"level": 1}}, "tokenmill": "0.1.0", "driver_version": "0.5.0"}
+    assert records.upgrade_job_record(stored) == {"job": job, "tokenmill": "0.5.0"}
+
+
 def test_records_are_read_with_current_entry_names_and_stay_unchanged_on_disk(tmp_path):
     folder_names = store(tmp_path, Job(name="a", entry=OLD, config={"other": {"entry": OLD, "config": {}}}))
     stored = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}

@@ -16,7 +16,6 @@ def amount(name: str, num_bytes: float) -> TextAmount:
 
 
 DATA_SET, DUMP = amount("a.parquet", 4e12), amount("CC-MAIN-0.warc.gz", 8e13)
-"""The share of a crawl that release 0.7 reads with the recipe of the last test."""
 
 
 @pytest.mark.parametrize(

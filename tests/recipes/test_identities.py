@@ -31,7 +31,7 @@ def identities(name, run_url):
     overrides = ["budget.cpus=2"] if has_budget else []  # the default is this machine's number of cores
     values = yaml_values.load_yaml(recipes.find_recipe(name))
     if name != "web" and "language_model" in values.mapping.get("inputs", ()):
-        # The released recipe required it, so its identities have a placeholder where a run has the path.
+        # The golden identities have a placeholder for this input, where a run has the model's path.
         overrides.append("inputs.language_model=null")
     recipe = recipes.recipe_of_values(values, overrides, need_inputs=False)
     jobs = tuple(dataclasses.replace(job, config=portable(job.config)) for job in recipe.jobs)

@@ -207,6 +207,16 @@ def test_run_started_by_run_recipe_keeps_url_lists_of_its_installation(command):
     assert choices.shipped_inputs == {"url_lists": str(Path("old/configs/data/url_lists").absolute())}
 
 
+@pytest.mark.parametrize("is_installation", [True, False])
+def test_url_lists_below_configs_are_kept_only_if_they_are_in_an_installation(is_installation, command):
+    shutil.copytree(HOME / "configs/data/url_lists", "old/configs/data/url_lists")
+    if is_installation:
+        Path("old/configs/recipes").mkdir()
+    begun = record("web", [*command, "inputs.url_lists=old/configs/data/url_lists"])
+    Path("run/run_record.json").unlink()  # without this record, only the path shows where the lists are from
+    assert (again("web", command) == begun) == is_installation
+
+
 def test_run_interrupted_before_writing_jobs_is_treated_as_a_new_run(command):
     record_choices(str(Path("run").absolute()), None)
     assert again("web", command) == again("web", command, "other")

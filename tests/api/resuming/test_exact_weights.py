@@ -158,6 +158,7 @@ def test_run_at_best_as_recipe_input_stays_pinned_to_the_step_it_first_resolved_
     assert start_from("run@best") == start_from("run@best") == first_best
     assert "which this run started with" not in caplog.text
     with mock.patch.object(TrainingHistory, "best_step", 8):
+        assert "no longer means" in command(f"run {recipe} -o later --model run@best", code=1)
         assert start_from("run@best --keep-old-inputs") == first_best
     assert "which this run started with" in caplog.text
 

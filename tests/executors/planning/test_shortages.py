@@ -8,15 +8,15 @@ from tokenmill import recipes
 from tokenmill.backends.local import LocalExecutor
 from tokenmill.backends.slurm.executor import SlurmExecutor
 from tokenmill.executors.demands import JobSize
-from tokenmill.executors.planning.shortages import _describe_memory, describe_shortages
+from tokenmill.executors.planning.shortages import describe_shortages
 from tokenmill.run_folder.jobs.job import Job, Resources
 
 
 def warnings(num_bytes, executor):
-    sizes = {"ngrams": JobSize(input_bytes=num_bytes, num_shards=16)}
     whole = recipes.load_recipe("dclm", ["jobs.ngrams.config.sparse=false"], need_inputs=False)
-    lines = [_describe_memory(job, sizes[job.name], executor) for job in whole.jobs if job.name in sizes]
-    return [f"warning: {line}" for line in lines if line]
+    [job] = [job for job in whole.jobs if job.name == "ngrams"]
+    lines = describe_shortages(job, JobSize(input_bytes=num_bytes, num_shards=16), executor)
+    return [line for line in lines if "memory" in line]
 
 
 def test_plan_warns_when_a_bloom_filter_exceeds_local_memory():

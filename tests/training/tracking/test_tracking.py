@@ -22,9 +22,10 @@ from tokenmill.errors import ConfigError, JobError, MissingExtraError
 from tokenmill.executors.sites.site import Site
 from tokenmill.recipes import load_recipe
 from tokenmill.run_folder.files.events import read_events
+from tokenmill.run_folder.jobs.tracking import TrackingConfig
 from tokenmill.training.parallel_model import ParallelModel
 from tokenmill.training.tracking import clients, sender, tracked_job
-from tokenmill.training.tracking.target import find_target
+from tokenmill.training.tracking.target import check_destination, find_target
 
 TRAINER = {"preset": "test", "seq_len": 8, "batch_size": 2, "microbatch_size": 2, "num_steps": 12}
 TRAINER |= {"log_every_steps": 1, "checkpoint_every_steps": 4, "schedule": {"warmup_steps": 1}}
@@ -195,3 +196,8 @@ def test_invalid_tracking_settings_are_refused_before_the_run_is_created(
     with pytest.raises(error, match=message):
         getattr(tokenmill, function)(recipe, tmp_path / "run", overrides)
     assert not os.path.exists(tmp_path / "run")
+
+
+def test_tensorboard_is_refused_for_a_run_in_an_object_store():
+    with pytest.raises(ConfigError, match="local folder"):
+        check_destination("tensorboard", TrackingConfig(), "s3://bucket/run")
