@@ -5,7 +5,7 @@
 #     tokenmill run merge-adapter --run-dir runs/merged --model MODEL --adapter FOLDER
 #     tokenmill chat runs/merged
 #
-# A QLoRA adapter from PEFT or an earlier release: --set jobs.merge.config.nf4=true
+# A QLoRA adapter that does not record its 4-bit base, as from PEFT: --set jobs.merge.config.nf4=true
 name: merge-adapter
 
 inputs:

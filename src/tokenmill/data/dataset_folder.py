@@ -96,7 +96,7 @@ class FolderConfig:
         needs=(config.reader.input, *filter(None, [config.schema_input])), gives=("dataset",)
     )
 )
-# Without a schema the job declares no workload, so that its stored plans keep their shards.
+# A workload changes the sharding. Without a schema there is none, so that stored runs keep their shards.
 @workload(lambda config: _TYPED_WORKLOAD if config.schema_input else None)
 def run(config: DatasetExportConfig, task: Task) -> None:
     """Write the shard's documents as one Parquet file, named as ``datasets`` expects.

@@ -131,7 +131,7 @@ def run_index(config: TokenizeConfig, task: Task) -> None:
         "blocks": [[block.name, block.start, block.end] for block in blocks],
     }
     head |= dict.fromkeys(_list_reading_rules(config.reader.format, [block.url for block in blocks]), True)
-    head["text_cells"] = True
+    head["text_cells"] = True  # records that the texts of rows were joined by ``formats.text_cells``
     for port, index in indexes.items():
         with task.output(f"{port}/{task.shard_name}{EXTENSION}") as file:
             index.write(file, head)
@@ -319,7 +319,7 @@ def _list_block(
     rules = _list_reading_rules(head["reader"]["format"], [file_name])
     if find_type(file_name).format != "parquet" and not all(head.get(rule) for rule in rules):
         raise FormatError(
-            "the text index may have divided a file into other documents than the reader does",
+            "the text index was built with other reading rules, so its positions may be wrong",
             where=url,
             got=file_name,
             fix="build the index again, by running the recipe with a new --run-dir",

@@ -59,7 +59,7 @@ class Carried:
         extra = {key: value for key, value in state.extra.items() if key != CARRIED_KEY}
         if self.parts:
             extra[CARRIED_KEY] = asdict(self) | {"encoders": list(self.encoders)}
-            if not self.has_other_tensors:  # the key is optional
+            if not self.has_other_tensors:  # stored only if true, so that other checkpoints keep their bytes
                 del extra[CARRIED_KEY]["has_other_tensors"]
         return replace(state, extra=extra)
 

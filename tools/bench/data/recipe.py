@@ -9,8 +9,6 @@ models; only the first compilation of kernels is left out, by a run over one fil
 import json
 import os
 import statistics
-import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -30,10 +28,8 @@ def rows(bench: Bench) -> list[Row]:
     files = crawl_files(bench)
     language_id.obtain(is_needed=True, setting="language_model")
     smallest = min(files, key=lambda path: path.stat().st_size)
-    run_recipe(bench.folder / "web", ROOT, "web", [smallest])
-    medians = median_figures(
-        [run_recipe(bench.folder / "web", ROOT, "web", files) for _ in range(bench.rounds)]
-    )
+    run_recipe(bench.folder / "web", "web", [smallest])
+    medians = median_figures([run_recipe(bench.folder / "web", "web", files) for _ in range(bench.rounds)])
     for key, value in medians.items():
         print(f"{key:<28}{value:>12,.{int('seconds' in key)}f}")
     seconds = medians["cpu_seconds"]
@@ -44,18 +40,14 @@ def rows(bench: Bench) -> list[Row]:
     return found
 
 
-def run_recipe(folder: Path, checkout: Path, recipe: str, files: list[Path], tokenizer: str = "") -> Figures:
-    """Return the figures of a run of a checkout's recipe by its code, with the packages of this Python."""
-    paths = [str(checkout / "src"), *filter(None, [os.environ.get("PYTHONPATH")])]
+def run_recipe(folder: Path, recipe: str, files: list[Path], tokenizer: str = "") -> Figures:
+    """Return the figures of a run of a shipped recipe, with the code of this checkout."""
+    paths = [str(ROOT / "src"), *filter(None, [os.environ.get("PYTHONPATH")])]
     environment = {"PYTHONPATH": os.pathsep.join(paths)}
-    probe = [sys.executable, "-c", "import tokenmill; print(tokenmill.__file__)"]
-    imported = subprocess.check_output(probe, env=os.environ | environment, text=True).strip()
-    if not Path(imported).is_relative_to(checkout):
-        sys.exit(f"{checkout} has no src/tokenmill: {imported} would run in its place")
     inputs = {"crawl": json.dumps(list(map(str, files))), "language_model": language_id.cache_path()}
     if tokenizer:
         inputs["tokenizer"] = tokenizer
-    command = [TOKENMILL, "run", str(checkout / f"configs/recipes/{recipe}.yaml"), "--run-dir", str(folder)]
+    command = [TOKENMILL, "run", str(ROOT / f"configs/recipes/{recipe}.yaml"), "--run-dir", str(folder)]
     command += ["--executor", "local", *(f"--set=inputs.{name}={value}" for name, value in inputs.items())]
     usage = measure(["env", *ONE_THREAD, f"PYTHONPATH={environment['PYTHONPATH']}", *command], folder)
     figures = {"cpu_seconds": usage.seconds, "peak_rss_bytes": usage.peak_mb * 1e6}

@@ -6,7 +6,8 @@
 
 No GPU is needed, and none is measured. One rank's real step runs on the stand-in of tools/null_gpu, and its
 kernels, launches and messages are priced by price.py. Experts are evenly loaded, and no rank is
-late. For torchtitan's own code this model is 5 to 25 % above published figures.
+late. For torchtitan's own code this model is 5 to 25 % above published figures. The checkout of --before
+must have the same module names as this one.
 """
 
 import argparse

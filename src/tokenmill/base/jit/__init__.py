@@ -6,9 +6,6 @@
 
 ``pending`` defers importing Numba until the first kernel call, ``compiling`` compiles in child processes,
 ``cache`` stores compiled code, ``folders`` chooses where, and ``ahead`` precompiles the kernels of a recipe.
-
->>> optional("math", "an example").sqrt(16)
-4.0
 """
 
 import functools

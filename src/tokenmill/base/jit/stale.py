@@ -40,7 +40,7 @@ def remove_replaced(new: Path) -> None:
 def remove_unused(folder: Path) -> None:
     """Remove the cache files that were not used for ``MAX_UNUSED_DAYS``, checking at most once a day.
 
-    The sibling folders of the cache's other layouts are cleaned too.
+    Sibling folders that are named by a digest also hold compiled kernels, and are cleaned too.
     """
     stamp = folder / "kernels.checked"
     with contextlib.suppress(OSError):

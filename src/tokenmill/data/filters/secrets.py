@@ -56,7 +56,11 @@ Every match contains a marker, so a text without one need not be searched.
 
 @dataclass(frozen=True, kw_only=True)
 class SecretsConfig:
-    """Settings of the secrets filter."""
+    """Settings of the secrets filter.
+
+    It finds known token formats, short passwords, unquoted values in scripts and settings, passwords in URLs,
+    and every further occurrence of a secret in its file. In a private key, only the base64 is replaced.
+    """
 
     kind: Literal["secrets"] = "secrets"
     """Block type."""
@@ -70,11 +74,7 @@ class SecretsConfig:
     0 turns this rule off.
     """
     version: Literal[3] = 3
-    """Version of the detection rules.
-
-    They find known token formats, short passwords, unquoted values in scripts and settings, passwords in
-    URLs, and every further occurrence of a secret in its file. In a private key, only the base64 is replaced.
-    """
+    """Version of the detection rules."""
     scanner: bool = added(False)
     """Also apply Kingfisher's rules for the credentials of several hundred providers, offline."""
 

@@ -1,7 +1,8 @@
 """Find the text of a stored row whose ``RowLayout`` lacks ``has_text_cells``.
 
-The text of such a row joins all values of a chat message except the speaker. A job that reads the row must
-find the same cells, to tell whether a block has changed the text and to write the change back.
+This module reads the earlier version of the row format, which lacks that field. The text of such a row joins
+all values of a chat message except the speaker. A job that reads the row must find the same cells, to tell
+whether a block has changed the text and to write the change back.
 """
 
 from typing import Any

@@ -15,17 +15,27 @@ from tokenmill.base.deferred import lazy_pattern
 from tokenmill.errors import ConfigError
 
 AI_CRAWLERS = (
-    *("ai2bot", "ai2bot-dolma", "anthropic-ai", "applebot-extended", "bytespider", "ccbot", "claudebot"),
-    *(
-        "cohere-ai",
-        "cohere-training-data-crawler",
-        "deepseekbot",
-        "diffbot",
-        "facebookbot",
-        "google-extended",
-    ),
-    *("gptbot", "meta-externalagent", "omgili", "omgilibot", "pangubot", "tiktokspider"),
-    *("timpibot", "webzio-extended"),
+    "ai2bot",
+    "ai2bot-dolma",
+    "anthropic-ai",
+    "applebot-extended",
+    "bytespider",
+    "ccbot",
+    "claudebot",
+    "cohere-ai",
+    "cohere-training-data-crawler",
+    "deepseekbot",
+    "diffbot",
+    "facebookbot",
+    "google-extended",
+    "gptbot",
+    "meta-externalagent",
+    "omgili",
+    "omgilibot",
+    "pangubot",
+    "tiktokspider",
+    "timpibot",
+    "webzio-extended",
 )
 """The user agents that sites name to refuse model training. Crawlers for AI search are left out.
 

@@ -104,9 +104,8 @@ def _add_unquoted(
 ) -> set[tuple[str, ...]]:
     """Add the hours that a bill lacks because some submissions did not record their resources (no quote).
 
-    By default, sacct lists no GPUs either. So each affected line is raised to
-    the GPU-hours of its tasks, and also to their core-hours unless its accounting is final. Returns the lines
-    that were changed.
+    By default, sacct does not list the GPUs of a job. So each affected line is raised to the GPU-hours of its
+    tasks, and also to their core-hours unless its accounting is final. Returns the lines that were changed.
     """
     unquoted = [
         submission for submission in records.submissions.values() if submission.jobs and not submission.quotes

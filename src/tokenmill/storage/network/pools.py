@@ -20,7 +20,7 @@ from tokenmill.storage.network.proxies import Proxy
 _MAX_IDLE_CONNECTIONS = 1024
 """Connections that are kept for one server. No more are opened than there are concurrent requests."""
 _MAX_DRAINED_BYTES = 1 << 14
-"""An unread rest of a body up to this size is read and discarded, so that its connection can be reused."""
+"""If at most this many bytes of a body are unread, they are discarded and the connection is reused."""
 
 
 class WebResponse:
@@ -74,7 +74,7 @@ class _StaleConnectionError(ConnectionError):
 
 
 class _Connection(HTTPConnection):
-    """A connection that tells the end of an idle connection from the failure of a new one."""
+    """A connection that raises ``_StaleConnectionError`` if the server closed it while it was idle."""
 
     _has_answered = False
 
@@ -170,7 +170,7 @@ class Pools:
 
 
 SHARED_POOLS = Pools()
-"""The connections of all requests that bring no pools of their own."""
+"""The default pools, for requests whose caller passes none."""
 
 
 def send(
@@ -184,7 +184,7 @@ def send(
 ) -> urllib3.BaseHTTPResponse:
     """Send a GET, or a POST if there is a ``body``. Raises ``OSError`` if no response arrives."""
     while True:
-        # The end of an idle connection is no failure. The pool drops it, so the loop ends on a new one.
+        # Retry if the server has closed an idle connection. The pool drops it, and finally opens a new one.
         with contextlib.suppress(_StaleConnectionError), _as_os_error():
             return pool.urlopen(
                 "GET" if body is None else "POST",

@@ -226,12 +226,12 @@ def _with_size(
     """Fill the trainer options that the user has not set from ``stored``, the content of a ``size.json``."""
     user_values = plain(config)
     chosen = _drop_unsuited(stored["config"], config)
-    # Files without the key "rules" keep their meaning.
+    # The first format of ``size.json`` has no key "rules", and fills fewer options.
     is_current_format = "rules" in stored
 
     overrides = {key: value for key, value in chosen.items() if is_open(config, key)}
     if "dtype" in chosen and config.dtype == "float32" and not is_current_format:
-        overrides["dtype"] = chosen["dtype"]  # beside such a file, float32 is only the default
+        overrides["dtype"] = chosen["dtype"]  # in the first format, float32 means that no dtype was set
     # Within a section such as the schedule, each option is filled separately.
     sections = chosen.keys() & set(SIZED_SECTIONS) if is_current_format else set()
     for section in sections:
