@@ -78,6 +78,41 @@ def test_finished_command_is_refused_after_a_change_of_a_variable_or_a_large_fol
     assert "corpus" in submit(*words, code=1).stderr
 
 
+def make_corpus(num_files):
+    Path("corpus").mkdir()
+    for number in range(num_files):
+        Path(f"corpus/{number}").write_text("text")
+
+
+@pytest.mark.parametrize("num_files", [1, 1001])
+def test_finished_command_is_refused_if_its_input_folder_gained_a_file_while_it_ran(num_files):
+    make_corpus(num_files)
+    Path("late").write_text("text")
+    words = ("--", "bash", "-c", "test ! -e late || mv late corpus", "--data", "corpus")
+    submit(*words)
+    assert "corpus" in submit(*words, code=1).stderr
+    submit("--use-new-inputs", *words)
+    assert "NOTHING RUNS" in submit(*words).stderr
+
+
+@pytest.mark.parametrize(
+    ("num_files", "script"),
+    [
+        pytest.param(0, "echo text >corpus/0", id="download"),
+        pytest.param(0, "cd corpus; touch {0..1001}", id="large_download"),
+        pytest.param(1, "touch corpus/lock; echo 1 >corpus/.cache", id="cache"),
+    ],
+)
+@pytest.mark.slow_except("cache")
+def test_input_folder_into_which_the_command_has_written_is_compared_from_its_end_on(num_files, script):
+    make_corpus(num_files)
+    words = ("--", "bash", "-c", script, "--data", "corpus")
+    submit(*words)
+    assert "NOTHING RUNS" in submit(*words).stderr
+    Path("corpus/0").write_text("edited")
+    assert "corpus" in submit(*words, code=1).stderr
+
+
 def test_failed_script_that_resumes_is_refused_with_another_variable(monkeypatch):
     Path("train.py").write_text("import os\nassert os.getenv('SEED')")
     words = ("--max-restarts=0", "--on-restart=--resume", "--", "python", "train.py")

@@ -7,6 +7,7 @@ and configs belong to ``executors.frozen.script_code``.
 
 import contextlib
 import os
+import stat
 import time
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -15,14 +16,26 @@ from tokenmill.errors import TokenmillError
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, is_private
 from tokenmill.executors.frozen.script_history import is_written_by_run, read_periods
 from tokenmill.executors.frozen.scripts import list_data_paths, list_input_paths
-from tokenmill.mapping.item_files import NODE_FOLDERS, FileVersion, FileWatch, FolderVersions, ItemPaths
-from tokenmill.mapping.unwatched_data import DataDigests, digest_paths, list_changed_paths
+from tokenmill.mapping.item_files import (
+    NODE_FOLDERS,
+    FileVersion,
+    FileWatch,
+    FolderVersions,
+    ItemPaths,
+    holds_any,
+)
+from tokenmill.mapping.unwatched_data import (
+    DataDigests,
+    digest_paths,
+    has_input_folder_changed,
+    list_changed_paths,
+)
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.storage.fingerprints import has_few_files, list_folder
+from tokenmill.storage.fingerprints import LocalFiles, has_few_files, list_folder
 
 _FILE = "named_data.json"
 _PATHS_FILE = "named_paths.json"
-"""Holds all named paths, the period in which the command ran, and the inputs that changed in that period."""
+"""Holds the named paths and inputs, the period of the command, and the inputs that changed in that period."""
 _DIGESTS_FILE = "named_digests.json"
 
 
@@ -43,16 +56,60 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
     paths = list_data_paths(command, working_dir)
     watched = [path for path in paths if not path.startswith(NODE_FOLDERS)]
     watch = FileWatch(ItemPaths(own=(), shared=watched), FolderVersions(folder.run_url))
-    inputs = _stamp_inputs(list_input_paths(command, working_dir))
+    inputs = list_input_paths(command, working_dir)
+    stamps = _stamp_inputs(inputs)
+    folders_before = _list_small_folders(inputs, folder.run_url)
     start = time.time()
     yield
+    folders_after = _list_small_folders(inputs, folder.run_url)
     if existing := list(filter(os.path.exists, paths)):
-        edited = [path for path, stamp in inputs.items() if _read_stamp(path) not in (stamp, None)]
-        record = {"paths": existing, "period": [start, time.time()], "edited_inputs": edited}
+        edited = [path for path, stamp in stamps.items() if _read_stamp(path) not in (stamp, None)]
+        edited += _list_grown_folders(folders_before, folders_after)
+        record = {
+            "paths": existing,
+            "inputs": inputs,
+            "period": [start, time.time()],
+            "edited_inputs": edited,
+        }
         storage.write_atomic(folder.at(_PATHS_FILE), storage.dump_json(record))
     versions = [_hide_checksum(version) for version in watch.list_versions() if version.use == "read"]
+    # An input folder stays an input, even if the command has written into it.
+    unversioned = set(watched).difference(version.path for version in versions)
+    versions += [
+        FileVersion(path, num_bytes=0, mtime_ns=0, is_shared=True, folder=files.take_fingerprint())
+        for path, files in folders_after.items()
+        if path in unversioned
+    ]
     if versions:
         storage.write_atomic(folder.at(_FILE), storage.dump_json([list(version) for version in versions]))
+
+
+def _list_small_folders(paths: Sequence[str], run_url: str) -> dict[str, LocalFiles]:
+    """Return the files of each small folder among some paths, unless it holds the run or is like /tmp."""
+    folders = [path for path in paths if os.path.isdir(path) and not os.stat(path).st_mode & stat.S_ISVTX]
+    return {
+        path: list_folder(path) for path in folders if not holds_any(path, [run_url]) and has_few_files(path)
+    }
+
+
+def _list_grown_folders(before: Mapping[str, LocalFiles], after: Mapping[str, LocalFiles]) -> list[str]:
+    """Return the folders that have gained data, given two results of ``_list_small_folders``.
+
+    A folder that had no data does not count, since the command has filled it, as with a download.
+    """
+    grown = []
+    for path, files in before.items():
+        names = _name_data_files(files)
+        if not (names and os.path.isdir(path)):
+            continue
+        if path not in after or _name_data_files(after[path]) - names:
+            grown.append(path)
+    return grown
+
+
+def _name_data_files(files: LocalFiles) -> set[str]:
+    """Return the names of the files that are neither hidden nor empty, as locks are."""
+    return {name for name, (num_bytes, _) in files.describe_visible().items() if num_bytes}
 
 
 def _stamp_inputs(paths: Sequence[str]) -> dict[str, tuple[int, str]]:
@@ -94,14 +151,20 @@ def list_changed_data(folder: JobFolder) -> list[str]:
     url = folder.at(_FILE)
     versions = [FileVersion(*fields) for fields in storage.read_json(url)] if storage.exists(url) else []
     changed = {version.path for version in versions if version.compare() in ("changed", "unknown")}
+    record = storage.read_json(folder.at(_PATHS_FILE)) if storage.exists(folder.at(_PATHS_FILE)) else {}
+    input_folders = list(filter(os.path.isdir, record.get("inputs", [])))
     # A file server may have hidden from the first node that another node has written a file.
-    changed = {path for path in changed if not is_written_by_run(folder.run_url, path)}
-    if storage.exists(folder.at(_PATHS_FILE)):
-        record = storage.read_json(folder.at(_PATHS_FILE))
+    changed = {
+        path for path in changed if path in input_folders or not is_written_by_run(folder.run_url, path)
+    }
+    if record:
         digests_url = folder.at(_DIGESTS_FILE)
         digests = storage.read_json(digests_url) if storage.exists(digests_url) else {}
         periods = [record["period"], *((period.start, period.end) for period in read_periods(folder))]
         last_end = max(end for _, end in periods)
         changed.update(list_changed_paths(record["paths"], [(digests, last_end)], periods, folder.run_url))
         changed.update(record.get("edited_inputs", []))
+        for path in input_folders:
+            if has_input_folder_changed(path, digests.get(path), periods, folder.run_url):
+                changed.add(path)
     return sorted(changed)

@@ -65,6 +65,26 @@ def list_changed_paths(
     return changed
 
 
+def has_input_folder_changed(
+    path: str, recorded: DataDigests | None, periods: _Periods, run_url: str
+) -> bool:
+    """Return whether an unwatched folder that is known to be an input has changed since the work began.
+
+    ``list_changed_paths`` would take the folder for an output if it changed during one of the ``periods``.
+    """
+    if not (recorded or _is_unwatched(path, run_url)):
+        return False
+    visible, _ = _list_files(path)
+    if recorded is None:  # the job may have filled the folder, as with a download
+        last_end = max(end for _, end in periods)
+        return any(status.st_mtime > last_end for status in visible.values())
+    if _digest(visible) == recorded["visible"]:
+        return False
+    first_start = min(start for start, _ in periods)
+    statuses = {**visible, **_list_folders(path, visible)}
+    return any(status.st_ctime > first_start for status in statuses.values())
+
+
 def _is_unwatched(path: str, run_url: str) -> bool:
     if is_system_file(path) or not os.path.exists(path):
         return False
