@@ -476,13 +476,19 @@ def test_smoke_test_leaves_weights_that_may_be_another_jobs_and_the_real_run_ref
         "for name in ('old', 'new', 'step-5/model'):\n    open(f'out/{name}.pt', 'w').write('test')"
     )
     assert "would overwrite the weights" in smoke_test(*TRAIN, "--output=out", code=1)
-    output = smoke_test("--", "nice", "python", "train.py", "--model=out")
+    output = smoke_test("--", "nice", "python", "train.py", "--model=out", code=1)
+    assert "OVERWRITTEN or DELETED these weights" in output
     assert "not checked before the start: train.py" in output
     assert sorted(os.listdir("out")) == ["new.pt", "old.pt", "step-5"]
     assert Path("out/old.pt").read_text() == "test"
-    copies = {path.name: path.read_text() for path in Path().glob(".smoke-test-*/out/*")}
+    copies = {path.name: path.read_text() for path in Path().glob("weights-before-smoke-test-*/out/*")}
     assert copies == {"old.pt": "", "rotated.pt": ""}
+    assert "weights-before" not in Path(".smoke-test-weights.json").read_text()
     assert "written during a smoke test" in invoke("submit", "--executor=local", *TRAIN, code=1)
+
+    # A second test may overwrite the weights of the first.
+    Path("train.py").write_text("open('out/new.pt', 'w').write('second test')")
+    smoke_test(*TRAIN)
 
 
 def test_only_weights_and_matches_of_the_checkpoint_option_count_as_checkpoints():

@@ -13,6 +13,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.frozen.scripts import find_main_modules
 from tokenmill.mapping.script import ScriptConfig
 from tokenmill.run_folder.changes import describe_changes
+from tokenmill.smoke.commands.protection import BACKUP_PREFIX
 
 _FILE = ".smoke-test-weights.json"
 """Maps each tested script to its possible leftovers, and each of these to its modification time."""
@@ -20,18 +21,18 @@ _FILE = ".smoke-test-weights.json"
 
 def record_leftovers(config: ScriptConfig, paths: Iterable[str]) -> None:
     """Add the weights that have changed during a test to those of the script's earlier tests."""
-    times = {path: _read_time(config, path) for path in [*_list_leftovers(config), *paths]}
+    times = {path: _read_time(config, path) for path in [*list_leftovers(config), *paths]}
     _store(config, {path: time for path, time in times.items() if time is not None})
 
 
 def refuse_leftovers(config: ScriptConfig) -> None:
     """Raise ConfigError if the script might resume from the weights of a smoke test."""
-    if paths := _list_leftovers(config):
+    if paths := list_leftovers(config):
         raise ConfigError(
             "these weights were written during a smoke test of the script, which might resume from them",
             where=describe_changes(paths),
-            fix="if the test wrote them, delete them, or restore their earlier version from .smoke-test-*; "
-            "if they are another job's, add --again",
+            fix="if the test wrote them, delete them, or restore their earlier version from "
+            f"{BACKUP_PREFIX}*; if they are another job's, add --again",
         )
 
 
@@ -40,7 +41,8 @@ def forget_leftovers(config: ScriptConfig) -> None:
     _store(config, {})
 
 
-def _list_leftovers(config: ScriptConfig) -> list[str]:
+def list_leftovers(config: ScriptConfig) -> list[str]:
+    """Return the weights that are still as the script's earlier tests have left them."""
     times = _load(config).get(_name_script(config), {})
     return sorted(path for path, time in times.items() if _read_time(config, path) == time)
 

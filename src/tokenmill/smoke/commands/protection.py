@@ -1,8 +1,9 @@
 """Keep a smoke test from destroying weights, and its own files out of the real run's way.
 
 The tested command writes where it always does, and other jobs may write there at the same time. So only
-files that are known to be the test's are moved, into a hidden folder. That folder also gets the earlier
-version of the weights that have changed. Nothing is put back, since the new version may be another job's.
+files that are known to be the test's are moved, into a hidden folder that the user may delete. A visible
+folder gets the earlier version of the weights that have changed, which may be their only copy. Nothing is put
+back, since the new version may be another job's.
 """
 
 import contextlib
@@ -11,20 +12,22 @@ import shutil
 import tempfile
 from collections.abc import Iterable
 
+BACKUP_PREFIX = "weights-before-smoke-test-"
 _MAX_COPIED_BYTES = 10_000_000_000
 """Larger weights are usually a pretrained model that the script only reads, and take minutes to copy."""
 
 
 class SetAside:
-    """Moves files and folders into a hidden folder of the working folder.
+    """Moves files and folders into a new folder of the working folder, whose name starts with ``prefix``.
 
     Attributes:
-        folder: the hidden folder, or "" until something is moved.
+        folder: the new folder, or "" until something is moved.
         paths: the moved paths.
     """
 
-    def __init__(self, working_dir: str) -> None:
+    def __init__(self, working_dir: str, prefix: str = ".smoke-test-") -> None:
         self._working_dir = working_dir
+        self._prefix = prefix
         self.folder = ""
         self.paths: list[str] = []
 
@@ -36,8 +39,8 @@ class SetAside:
             self.paths.append(path)
 
     def store(self, file: str, original: str) -> None:
-        """Move a file into the hidden folder, under the name of the absolute path ``original``."""
-        self.folder = self.folder or tempfile.mkdtemp(prefix=".smoke-test-", dir=self._working_dir)
+        """Move a file into the new folder, under the name of the absolute path ``original``."""
+        self.folder = self.folder or tempfile.mkdtemp(prefix=self._prefix, dir=self._working_dir)
         target = os.path.join(self.folder, original.removeprefix(self._working_dir + os.sep).lstrip(os.sep))
         os.makedirs(os.path.dirname(target), exist_ok=True)
         shutil.move(file, target)

@@ -20,9 +20,9 @@ from tokenmill.run_folder.jobs.job import Recipe
 from tokenmill.smoke.capacity import fits_here
 from tokenmill.smoke.commands import nodes
 from tokenmill.smoke.commands.failures import CommandFailure
-from tokenmill.smoke.commands.leftovers import record_leftovers
+from tokenmill.smoke.commands.leftovers import list_leftovers, record_leftovers
 from tokenmill.smoke.commands.progress import compare_outputs, list_lines, quote_lines, quote_restart
-from tokenmill.smoke.commands.protection import SetAside, WeightsBackup
+from tokenmill.smoke.commands.protection import BACKUP_PREFIX, SetAside, WeightsBackup
 from tokenmill.smoke.commands.size import ScriptSize, choose_small_size, find_full_size, resize_job
 from tokenmill.smoke.commands.start import HANG_SECONDS, ScriptStart, estimate_slowdown, run_start
 from tokenmill.smoke.commands.written_files import FileSearch, FileTimes
@@ -91,10 +91,12 @@ class ScriptTest:
             self._announce(f"these weights get no backup, since they are too large: {_name_files(uncopied)}")
         unused_outputs = self._search.list_unused_outputs()
         earlier_matches = self._search.list_matches()
+        leftovers = list_leftovers(self._config)
         try:
             self._test_sizes(size, folder)
         finally:
-            self._set_aside(self._search.list_own_checkpoints(unused_outputs, earlier_matches), backup)
+            self._set_aside(self._search.list_own_checkpoints(unused_outputs, earlier_matches))
+            self._keep_changed_weights(backup, leftovers)
             changed = self._search.list_changed(files_before)
             record_leftovers(self._config, self._search.select_checkpoints(changed))
         self._report_files(files_before, backup)
@@ -114,8 +116,8 @@ class ScriptTest:
             )
         self._report_size(size)
 
-    def _set_aside(self, own_checkpoints: list[str], backup: WeightsBackup) -> None:
-        """Move the test's checkpoints out of the real run's way, and keep the copies of changed weights."""
+    def _set_aside(self, own_checkpoints: list[str]) -> None:
+        """Move the test's checkpoints out of the real run's way."""
         aside = SetAside(self._config.working_dir)
         for path in own_checkpoints:
             aside.move(path)
@@ -123,11 +125,23 @@ class ScriptTest:
             self._report.changes.append(
                 f"the test's checkpoints were moved to {aside.folder}: {_name_files(aside.paths)}"
             )
-        earlier = SetAside(self._config.working_dir)
-        if changed := backup.keep_changed(earlier):
-            self._report.warnings.append(
-                "the script or another job has overwritten or deleted these weights: "
-                f"{_name_files(changed)}. Their earlier versions are in {earlier.folder}"
+
+    def _keep_changed_weights(self, backup: WeightsBackup, leftovers: list[str]) -> None:
+        """Keep the copies of changed weights, and fail unless they are ``leftovers`` of earlier tests."""
+        earlier = SetAside(self._config.working_dir, BACKUP_PREFIX)
+        changed = backup.keep_changed(earlier)
+        if not changed:
+            return
+        finding = (
+            "the script or another job has OVERWRITTEN or DELETED these weights: "
+            f"{_name_files(changed)}. Their earlier versions are in {earlier.folder}"
+        )
+        of_tests = {os.path.realpath(os.path.join(self._config.working_dir, path)) for path in leftovers}
+        if of_tests.issuperset(changed):
+            self._report.warnings.append(finding)
+        else:
+            self._report.problems.append(
+                f"{finding}\nif the script saves there, move them back, and let it save elsewhere"
             )
 
     def _report_files(self, files_before: FileTimes, backup: WeightsBackup) -> None:

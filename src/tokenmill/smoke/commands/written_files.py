@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from tokenmill.executors.frozen.scripts import list_output_paths
 from tokenmill.mapping.script import ScriptConfig
+from tokenmill.smoke.commands.protection import BACKUP_PREFIX
 
 _MAX_ENTRIES = 10_000
 """Limit on the entries that one search reads, since a project may hold a whole dataset."""
@@ -128,4 +129,4 @@ class FileSearch:
 
 
 def _is_searched(name: str) -> bool:
-    return not name.startswith(".") and name not in _SKIPPED_FOLDERS
+    return not name.startswith((".", BACKUP_PREFIX)) and name not in _SKIPPED_FOLDERS
