@@ -16,6 +16,7 @@ def identify(entry, config):
     ("entry", "refused", "accepted"),
     [
         ("data.tokenize.run", {}, {"allow_uncleaned": True}),
+        ("inference.batch.run", {}, {"allow_cut_off": True}),
         ("evaluation.evaluate.run", {}, {"truncate": True}),
         ("evaluation.follow.run", {"evaluation": {}}, {"evaluation": {"truncate": True}}),
         ("inference.batch.run", {"server": {}}, {"server": {"allow_no_key": True}}),
@@ -24,6 +25,11 @@ def identify(entry, config):
 def test_lifting_a_refusal_keeps_the_identity_of_a_built_in_job(entry, refused, accepted):
     assert identify(f"tokenmill.{entry}", accepted) == identify(f"tokenmill.{entry}", refused)
     assert identify("custom.run", accepted) != identify("custom.run", refused)
+
+
+def test_keeping_cut_texts_in_a_generated_corpus_changes_the_identity():
+    entry = "tokenmill.inference.batch.job.run"
+    assert identify(entry, {"column": "text", "allow_cut_off": True}) != identify(entry, {"column": "text"})
 
 
 def test_record_of_a_served_model_is_removed_with_its_job(tmp_path):

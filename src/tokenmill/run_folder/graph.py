@@ -389,6 +389,8 @@ def list_consents(entry: str, config: Mapping[str, object]) -> list[str]:
         return []
     names = []
     for name in _CONSENT_OPTIONS:
+        if name == "allow_cut_off" and config.get("column") == "text":
+            continue  # here the option decides which documents the corpus has
         section, _, key = name.rpartition(".")
         options = config.get(section) if section else config
         if isinstance(options, Mapping) and options.get(key) is True:
