@@ -106,11 +106,16 @@ def test_passage_is_shown_or_the_file_is_refused(tmp_path, choices):
     assert "It purrs." not in read(path, columns={"prompt": "question"})[0].query
 
 
-def test_long_text_in_any_column_is_a_passage_unless_it_is_a_solution(tmp_path):
-    row = {"question": "Which?", "answer": "a cat", "choices": CHOICES}
-    with pytest.raises(InputError, match="input: ticket"):
-        read(write_lines(tmp_path / "a.jsonl", [row | {"ticket": "It purrs. " * 20}]))
-    assert len(read(write_lines(tmp_path / "b.jsonl", [row | {"explanation": "It purrs. " * 20}]))) == 1
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "Which?", "input": "", "output": "a cat", "text": "Which? It is a cat. " * 20},
+        {"question": "Which?", "answer": "a cat", "choices": CHOICES, "support": "It is a cat. " * 20},
+    ],
+)
+def test_long_text_that_is_not_named_as_a_passage_is_neither_refused_nor_shown(tmp_path, row):
+    [item] = read(write_lines(tmp_path / "pets.jsonl", [row]))
+    assert "It is a cat" not in item.query
 
 
 def test_options_that_the_model_would_not_see_are_refused(tmp_path):

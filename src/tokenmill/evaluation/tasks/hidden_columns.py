@@ -14,11 +14,7 @@ from tokenmill.tokens.chat.row_formats import Row
 _PASSAGE = re.compile(
     r"((passage|context|article|paragraph|document)s?|story|premise|background)(_text)?", re.IGNORECASE
 )
-_MIN_PASSAGE_WORDS = 30
-"""A cell with this many words is taken for a passage, unless its column is named like a solution."""
-_SOLUTION = re.compile(
-    "answer|solution|expla|rationale|reason|thought|respons|output|comment|note|rubric|test", re.IGNORECASE
-)
+"""Only a column's name marks a passage. A long text under another name often contains the answer."""
 _OPTIONS = re.compile(r"(answer_)?(options|choices)|endings|alternatives", re.IGNORECASE)
 _ASK_WITHOUT = "to ask without them, name the prompt: --prompt-column NAME"
 
@@ -31,7 +27,7 @@ def refuse_hidden_columns(unused: Row, prompt: str, where: str) -> None:
     _refuse_letter_columns(unused, where)
     for name, cell in unused.items():
         parts = cell if isinstance(cell, list) else [cell]
-        if _is_passage(name, cell):
+        if _PASSAGE.fullmatch(name.strip()):
             fix = (
                 "to add a text to the column question or instruction: "
                 f"--columns {shlex.quote(f'{{input: {name}}}')}; for other layouts, define a task in YAML"
@@ -46,12 +42,6 @@ def refuse_hidden_columns(unused: Row, prompt: str, where: str) -> None:
                 where=where,
                 fix=f"{fix}; {_ASK_WITHOUT}",
             )
-
-
-def _is_passage(name: str, cell: object) -> bool:
-    """Return whether a cell holds a text that the question is about."""
-    is_long = isinstance(cell, str) and len(cell.split()) >= _MIN_PASSAGE_WORDS
-    return bool(_PASSAGE.fullmatch(name.strip())) or (is_long and not _SOLUTION.search(name))
 
 
 def _refuse_letter_columns(unused: Row, where: str) -> None:
