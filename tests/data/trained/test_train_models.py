@@ -174,3 +174,24 @@ def test_classifier_learns_from_all_parts_of_a_sorted_input(
     assert task.counters.values["classifier/documents"] + task.counters.values["classifier/heldout"] == 40
     assert b"aardvark" in output(task).read_bytes()
     assert b"zeppelin" in output(task).read_bytes()
+
+
+def test_classifier_reads_only_the_start_of_each_file_of_a_very_large_input(
+    make_task: MakeTask,
+    examples: dict[str, object],
+    tmp_path: Path,
+    whole: Callable[..., tuple[object, ...]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(train_classifier, "_ENOUGH_BYTES", 1)
+    good = [
+        write(tmp_path / f"{word}.jsonl.zst", [f"{word} {word}"] * 80 + ["unreached unreached"] * 200)
+        for word in ("aardvark", "zeppelin")
+    ]
+    task = make_task("a", good=whole(good[0]) + whole(good[1]), bad=examples["bad"])
+    train_classifier.run(train_classifier.TrainClassifierConfig(shape=SHAPE, most_documents=20), task)
+    assert task.counters.values["classifier/documents"] + task.counters.values["classifier/heldout"] == 40
+    model = output(task).read_bytes()
+    assert b"aardvark" in model
+    assert b"zeppelin" in model
+    assert b"unreached" not in model

@@ -10,7 +10,8 @@ the report. The model depends only on the documents and the config.
 
 import heapq
 import io
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
 
@@ -22,6 +23,7 @@ from tokenmill.data.classifiers import fasttext_training as training
 from tokenmill.data.classifiers.fasttext_model import FastTextModel
 from tokenmill.data.document import Document
 from tokenmill.data.filters.sample import draw
+from tokenmill.data.formats.account import Account
 from tokenmill.data.readers import ReaderConfig, read_documents
 from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.errors import ConfigError, InputError
@@ -33,6 +35,8 @@ FILE_NAME = "model.bin"
 _ENOUGH_BYTES = 10_000_000_000
 _ENOUGH_FILES = 100
 """A label's examples are sampled from this many bytes and files, so that one task need not read a dump."""
+_READ_PER_SAMPLED = 5
+"""If those files have more than ``_ENOUGH_BYTES``, this many documents are read for each sampled one."""
 Doubles = npt.NDArray[np.float64]
 
 
@@ -113,12 +117,26 @@ def _sample_documents(task: Task, config: TrainClassifierConfig, label: str) -> 
     """Return a random sample of a label's documents in their order. The first may share one source."""
     account = account_of(task, progress="count")
     seed = f"examples/{config.seed}"
-    documents = read_documents(_sample_files(task.inputs(label), seed), config.reader, account)
+    documents = _read_candidates(_sample_files(task.inputs(label), seed), config, account)
     sample = heapq.nsmallest(
         config.most_documents, enumerate(documents), key=lambda row: draw(row[1].id, seed)
     )
     report_reading(task, account)
     return [document for _, document in sorted(sample, key=lambda row: row[0])]
+
+
+def _read_candidates(
+    pieces: Sequence[Piece], config: TrainClassifierConfig, account: Account
+) -> Iterator[Document]:
+    """Yield all documents of some pieces, or the first ones of each piece if the pieces are very large."""
+    num_bytes = sum(piece.end - piece.start for piece in pieces)
+    if num_bytes <= _ENOUGH_BYTES or config.reader.max_piece_records:
+        yield from read_documents(pieces, config.reader, account)
+        return
+    for piece in pieces:
+        share = (piece.end - piece.start) / num_bytes
+        limit = max(1, math.ceil(share * _READ_PER_SAMPLED * config.most_documents))
+        yield from read_documents([piece], replace(config.reader, max_piece_records=limit), account)
 
 
 def _sample_files(pieces: Sequence[Piece], seed: str) -> list[Piece]:
