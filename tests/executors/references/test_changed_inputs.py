@@ -330,6 +330,19 @@ def test_unfinished_fine_tuning_can_continue_with_its_copy_of_an_edited_model(co
     assert folders_of("run")["policy"].url == begun
 
 
+def test_resume_of_a_fixed_job_does_not_mix_its_finished_shards_with_those_of_the_fix():
+    Path("rows/b.csv").write_text("text\nbug\n")
+    Path("code/edited_code.py").write_text("def judge(document): return 1 / (document.text != 'bug') < 0")
+    command = "run filter.yaml --set filter.sharding.target_bytes=1 --set filter.sharding.split_files=false"
+    command += " --set filter.resources.max_attempts=1"
+    start(command, code=1)
+    Path("code/edited_code.py").write_text("def judge(document): return True")
+    assert "would mix two versions" in invoke("resume run", code=1)
+    invoke("resume run --update-code --use-new-inputs")
+    start(command, "new")
+    assert read_result("filter.documents") == read_result("filter.documents", "new") != []
+
+
 def test_large_job_keeps_its_finished_shards_after_its_code_is_fixed(monkeypatch):
     monkeypatch.setattr("tokenmill.run_folder.listings.MAX_SMALL_BYTES", 5)
 

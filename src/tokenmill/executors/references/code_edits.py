@@ -84,7 +84,8 @@ def _refuse_touched_files(folder: JobFolder, changed_files: list[str], digests: 
 def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules, *, is_requeued: bool) -> None:
     """Raise InputChangedError if ``resume`` or a requeued command would keep the work of earlier code.
 
-    After a failure of a job or its partner, an edit of the files that it imports is taken for its fix.
+    After a failure of a job or its partner, an edit of the files that it imports is taken for its fix. That
+    does not hold if the job has finished shards, since only the user knows whether the fix would change them.
     A requeued command keeps its complete jobs, since the user submitted it before the edit.
     """
     folders = folders_of(run_url)
@@ -96,7 +97,8 @@ def refuse_mixed_code(recipe: Recipe, run_url: str, modules: UserModules, *, is_
     for job in recipe.jobs:
         if job.partner and failed & {job.name, job.partner}:
             failed |= {job.name, job.partner}
-    mixed_jobs = [name for name in changes if name in unfinished and name not in failed]
+    fixable = {name for name in failed if name in unfinished and not unfinished[name].done()}
+    mixed_jobs = [name for name in changes if name in unfinished and name not in fixable]
     if mixed_jobs:
         keep_flag = "--keep-old-inputs" if is_requeued else "--update-code"
         restart_flags = "--use-new-inputs" if is_requeued else "--update-code --use-new-inputs"
