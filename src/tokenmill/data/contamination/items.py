@@ -1,0 +1,171 @@
+"""Tell the question, the answers and the id of an evaluation item from the columns of its row.
+
+>>> row = {"task_id": "Sums/3", "Question": "What is 2 + 2?", "Best Answer": 4, "Category": "sums"}
+>>> item_of(row, task="exam", number=1)
+Item(task='exam', id='Sums/3', question='What is 2 + 2?', answers=('4',), passage='', others=())
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+# Column names are compared in lower case, with underscores between their words. Earlier names are preferred.
+_ID_COLUMNS = ("id", "task_id", "question_id", "problem_id", "unique_id", "qid", "key", "ind", "idx", "_id")
+_QUESTION_COLUMNS = (
+    *("question", "question_stem", "question_text", "problem", "prompt", "instruction", "query", "goal"),
+    *("turns", "messages", "conversations", "hypothesis", "ctx", "sentence", "input", "inputs", "text", "q"),
+)
+_PASSAGE_COLUMNS = ("passage", "context", "article", "story", "paragraph", "premise", "body")
+_ANSWER_COLUMN = re.compile(
+    r"answer|solution|choice|option|ending|target|output|response|completion|continuation|reference|distractor"
+    r"|^(sol\d|[a-e]|op[a-e]|code|gold|ideal|chosen|rejected)$"
+)
+_CHOICES_COLUMN = re.compile(r"choice|option|ending|^b$")
+_LABEL_COLUMN = re.compile(
+    r"(^|_)(u?id|ids|idx|index|key|labels?|url|source|type|category|subject|level|split|role|from|lang|language"
+    r"|start)$"
+)
+"""Columns and nested fields that describe an item, and are not part of its text."""
+_PROMPT_LABELS = re.compile(r"\A\s*(?:Question|Q|Problem):|\b(?:Answer|A|Solution):\s*\Z")
+_LISTED_CHOICE = re.compile(r"\n[ \t]*\(?[A-Z][.)] ")
+_CHOICES_HEADING = re.compile(r"\n(?:Choices|Options):\s*\Z")
+_MAX_PASSAGE_WORDS_IN_QUESTION = 40
+"""A passage up to this length was written for its question. A longer one is often quoted from elsewhere."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Item:
+    """An item of an evaluation set."""
+
+    task: str
+    """Name of the evaluation set."""
+    id: str
+    """The item's name in the evaluation set."""
+    question: str
+    answers: tuple[str, ...] = ()
+    """The answers, worked solutions and choices, as texts."""
+    passage: str = ""
+    """A text that the question is about. It counts only together with the question."""
+    others: tuple[str, ...] = ()
+    """Further texts, which count only if they are long."""
+
+
+def item_of(row: Any, *, task: str, number: int, id_column: str = "id") -> Item:
+    """Return the item of a row, which is named by its ``number`` in the file if it has no id."""
+    name = name_row(row, number, id_column)
+    columns = _normalise_names(row if isinstance(row, Mapping) else {"turns": row})
+    texts = {column: list(_list_texts(value)) for column, value in columns.items()}
+    texts = {column: found for column, found in texts.items() if found}
+    # If no column with another name has text, the names were misleading.
+    texts = {column: found for column, found in texts.items() if not _LABEL_COLUMN.search(column)} or texts
+    if not texts:
+        return Item(task=task, id=name, question="")
+
+    # The first text of the question's column is the question. The others are later turns of a conversation.
+    question_column = _choose_question(texts, columns)
+    question, *answers = texts.pop(question_column)
+    if question_column in ("messages", "conversations"):
+        question, *answers = _list_texts(_drop_system_messages(columns[question_column]) or question)
+    passage_column = next((column for column in _PASSAGE_COLUMNS if column in texts), "")
+    passage = "\n".join(texts.pop(passage_column, []))
+    others = []
+    if question_column == "instruction" and "input" in texts:
+        others = [question, *texts.pop("input")]
+        question = "\n".join(others)
+
+    if any(_CHOICES_COLUMN.search(column) for column in texts):
+        # An answer such as "B" or 1 only names a choice.
+        texts = {
+            column: found
+            for column, found in texts.items()
+            if column not in ("answer", "gold", "target") or len(found[0]) > 1
+        }
+    answer_columns = [column for column in texts if _ANSWER_COLUMN.search(column)] or list(texts)
+    for column, found in texts.items():
+        if column in answer_columns:
+            answers += found
+        else:
+            others += [text for text in found if len(text.split()) > 1 or not text.isascii()]
+    return Item(
+        task=task,
+        id=name,
+        question=question,
+        answers=tuple(dict.fromkeys(answers)),
+        passage=passage,
+        others=tuple(others),
+    )
+
+
+def name_row(row: Any, number: int, id_column: str = "id") -> str:
+    """Return a row's own id, or a name such as "row 3" that cannot be mistaken for the id of another row."""
+    if isinstance(row, Mapping):
+        columns = _normalise_names(row)
+        for value in (row.get(id_column), *map(columns.get, _ID_COLUMNS)):
+            if isinstance(value, str | int) and value != "":
+                return str(value)
+    return f"row {number}"
+
+
+def list_questions(item: Item) -> tuple[list[str], list[str]]:
+    r"""Return the forms in which a document may quote an item's question, and the choices listed in it.
+
+    >>> list_questions(Item(task="", id="", question="Question: Why?\nA. Rain\nB. Snow\nAnswer:"))
+    (['Why?'], ['Rain', 'Snow'])
+    """
+    question = _PROMPT_LABELS.sub("", item.question).strip()
+    stem, *choices = _LISTED_CHOICE.split(question)
+    forms = [question]
+    if len(choices) > 1:
+        forms = [_CHOICES_HEADING.sub("", stem)]
+    else:
+        choices = []
+    if 0 < len(item.passage.split()) <= _MAX_PASSAGE_WORDS_IN_QUESTION and item.passage.isascii():
+        forms.append(f"{item.passage}\n{forms[0]}")
+    return forms, choices
+
+
+def _normalise_names(row: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return a row with column names such as ``best_answer`` for "Best Answer" and ``bestAnswer``."""
+    return {
+        re.sub(r"[\s-]+|(?<=[a-z])(?=[A-Z])", "_", str(name).strip()).lower(): value
+        for name, value in row.items()
+    }
+
+
+def _choose_question(texts: Mapping[str, list[str]], columns: Mapping[str, Any]) -> str:
+    """Return the question's column: one with a usual name, or else the first that has several words."""
+    for column in (*_QUESTION_COLUMNS, *_PASSAGE_COLUMNS):
+        if column in texts and not isinstance(columns[column], int | float):
+            return column
+    candidates = [column for column in texts if not _ANSWER_COLUMN.search(column) or "context" in column]
+    for column in candidates:
+        if len(texts[column][0].split()) > 3:
+            return column
+    return max(candidates or texts, key=lambda column: len(texts[column][0]))
+
+
+def _list_texts(value: Any) -> Iterator[str]:
+    """Yield the texts and numbers in a nested value, without the fields that only describe it."""
+    if isinstance(value, bool):
+        yield from ("true", "yes") if value else ("false", "no")
+    elif isinstance(value, float) and value.is_integer():
+        yield str(int(value))
+    elif isinstance(value, str | int | float):
+        if str(value).strip():
+            yield str(value)
+    elif isinstance(value, Mapping):
+        for name, inner in _normalise_names(value).items():
+            if not _LABEL_COLUMN.search(name):
+                yield from _list_texts(inner)
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from _list_texts(inner)
+
+
+def _drop_system_messages(messages: Any) -> Any:
+    """Return a conversation without its system messages, or None if no text is left."""
+    if not isinstance(messages, list):
+        return messages
+    kept = [turn for turn in messages if not isinstance(turn, Mapping) or "system" not in turn.values()]
+    return kept if any(_list_texts(kept)) else None

@@ -1,0 +1,226 @@
+"""Divide items into parts, weigh their words, and decide what a document must hold of each part.
+
+A *part* is one text of an item, such as its question or an answer. Its *score* in a document is the share of its
+words' weight that the document covers, in the same order. A part's *size* is its length in ordinary words.
+
+    part              is a match
+    long question     alone
+    short question    whole, with an answer nearby
+    long answer       alone
+    short answer      with its question nearby, if that question is too short or too common to be searched for
+    passage           with its question nearby
+
+A word weighs less the more items share the text around it. So an instruction or a template counts for little,
+and the numbers that fill a template count for much. The thresholds are measured by
+``tools/compare/contamination.py``.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from tokenmill.data.contamination import words as word_kinds
+from tokenmill.data.contamination.items import Item, list_questions
+from tokenmill.data.contamination.words import Kinds, split_words
+from tokenmill.data.words.chunks import Offsets, ngram_hashes
+from tokenmill.data.words.hashes import Hashes
+
+Floats = npt.NDArray[np.float64]
+Flags = npt.NDArray[np.bool_]
+
+QUESTION, ANSWER, PASSAGE, OTHER = range(4)
+SEED_WORDS = 4
+"""A part is compared with a document only where they have this many words in a row in common."""
+MIN_PAIR_SIZE = 5
+"""A question and an answer that are shorter than this together also meet by chance."""
+PART = np.dtype(
+    [
+        ("item", "<i8"),
+        ("role", "<i8"),
+        ("start", "<i8"),  # of its words among those of all parts
+        ("end", "<i8"),
+        ("size", "<f8"),
+        ("min_score", "<f8"),
+        ("min_seeds", "<i8"),  # the index sets it
+        ("is_searched", "?"),  # if not, it is only looked for near another part
+        ("suffices", "?"),  # whether it is a match without another part
+    ],
+    align=True,
+)
+
+_MIN_LONG_QUESTION_SIZE = 12
+_MIN_LONG_ANSWER_SIZE = 16
+_MIN_SCORE_BY_SIZE = ((14, 23), (0.95, 0.7))
+"""The score that a long part needs falls between these sizes, since a longer text is recognised despite edits."""
+_MIN_SIZE_FOR_OTHER_NUMBERS = 18
+_SHARED_WORDS = 5
+"""Items share a word if they share an n-gram of this length around it."""
+_MAX_ITEMS_OF_OWN_TEXT = 6
+"""Text that more items share is a template, and does not make an item long."""
+_ALLOWED_COUNT = 10**6
+"""Text of the allowlist weighs as if this many items shared it."""
+_SIZE_BY_KIND = {
+    word_kinds.NUMBER: 0.7,
+    word_kinds.OPERATOR: 0.4,
+    word_kinds.IDEOGRAPH: 0.6,
+    word_kinds.SYLLABLE: 0.33,
+}
+_WEIGHT_BY_KIND = {word_kinds.CAPITAL: 0.4, word_kinds.NUMBER: 0.3, word_kinds.OPERATOR: 0.5}
+"""Names and numbers are what a copy changes first, and operators are what another notation changes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parts:
+    """The parts of all items, in the order of the items."""
+
+    table: npt.NDArray[np.void]
+    """One row of type ``PART`` for each part."""
+    words: Hashes
+    """The words of all parts, one part after the other."""
+    weights: Floats
+    """The weight of each word."""
+
+
+def build_parts(items: Sequence[Item], *, max_items: int, allowed: Sequence[str]) -> Parts:
+    """Return the parts of items.
+
+    Args:
+        items: the items of all evaluation sets.
+        max_items: a question or answer that more items have is not searched for; 0: no limit.
+        allowed: texts that documents may hold.
+    """
+    table, words, kinds, texts = _split_items(items)
+    part_of_word = np.repeat(np.arange(len(table)), table["end"] - table["start"])
+
+    def sum_by_part(values: Floats) -> Floats:
+        return np.bincount(part_of_word, values, len(table)).astype(np.float64)
+
+    # Count the items that share each word, with their numbers and without. Copies of a text count once.
+    first_items: dict[str, int] = {}
+    owners = np.array(list(map(first_items.setdefault, texts, table["item"].tolist())), np.int64)
+    is_number = kinds == word_kinds.NUMBER
+    exact_counts = _count_sharing_items(words, part_of_word, owners)
+    counts = _count_sharing_items(np.where(is_number, np.uint64(1), words), part_of_word, owners)
+    is_allowed = _find_allowed_words(words, allowed)
+    counts[is_allowed] = exact_counts[is_allowed] = _ALLOWED_COUNT
+
+    # A part has at least as many words as its spaces separate, even if they are all numbers.
+    sizes = _look_up_kinds(_SIZE_BY_KIND, kinds)
+    num_spaced_words = np.array([len(text.split()) for text in texts])
+    sizes *= np.maximum(1, num_spaced_words / np.maximum(sum_by_part(sizes), 0.1))[part_of_word]
+    table["size"] = sum_by_part(sizes * ~is_allowed).round(6)
+
+    # Only a part with enough text of its own is still the same after edits. Stock phrases may be half of it.
+    own_sizes = np.minimum(table["size"], 2 * sum_by_part(sizes * (counts <= _MAX_ITEMS_OF_OWN_TEXT)))
+    is_short = table["size"] < _MIN_LONG_QUESTION_SIZE
+    table["min_score"] = np.where(is_short, 1, np.interp(own_sizes, *_MIN_SCORE_BY_SIZE))
+    weights = _look_up_kinds(_WEIGHT_BY_KIND, kinds) / counts
+    is_slot = is_number & (own_sizes < _MIN_SIZE_FOR_OTHER_NUMBERS)[part_of_word]
+    weights[is_slot] = 1 / exact_counts[is_slot]
+
+    _choose_searched_parts(table, _find_common_parts(items, table, texts, max_items))
+    return Parts(table=table, words=words, weights=weights)
+
+
+def list_unfindable(table: npt.NDArray[np.void], num_items: int) -> list[int]:
+    """Return the positions of the items of which no part is searched for."""
+    return np.setdiff1d(np.arange(num_items), table["item"][table["is_searched"]]).tolist()  # type: ignore[no-any-return] # a list
+
+
+def _split_items(items: Sequence[Item]) -> tuple[npt.NDArray[np.void], Hashes, Kinds, list[str]]:
+    """Return the table of parts with their places, all their words and kinds of words, and their texts."""
+    rows = []
+    texts = []
+    hashes = [np.empty(0, np.uint64)]
+    kinds = [np.empty(0, np.uint8)]
+    end = 0
+    for number, item in enumerate(items):
+        questions, choices = list_questions(item)
+        roles = {QUESTION: questions, ANSWER: [*item.answers, *choices], PASSAGE: [item.passage]}
+        for role, role_texts in (roles | {OTHER: list(item.others)}).items():
+            for text in filter(None, dict.fromkeys(role_texts)):
+                words = split_words(text)
+                if len(words.hashes):
+                    rows.append((number, role, end, end + len(words.hashes)))
+                    end += len(words.hashes)
+                    texts.append(text)
+                    hashes.append(words.hashes.copy())  # a copy frees the splitter's larger buffer
+                    kinds.append(words.kinds.copy())
+    table = np.zeros(len(rows), PART)
+    table["item"], table["role"], table["start"], table["end"] = np.array(rows, np.int64).reshape(-1, 4).T
+    return table, np.concatenate(hashes), np.concatenate(kinds), texts
+
+
+def list_ngrams(words: Hashes, part_of_word: Offsets, ngram_words: int) -> tuple[Offsets, Hashes]:
+    """Return the first word and the hash of each n-gram that lies within one part."""
+    hashes = ngram_hashes(words, ngram_words)
+    starts = np.flatnonzero(part_of_word[: len(hashes)] == part_of_word[ngram_words - 1 :])
+    return starts, hashes[starts]
+
+
+def _count_sharing_items(words: Hashes, part_of_word: Offsets, owners: Offsets) -> Offsets:
+    """Return for each word the largest number of items that share one of the n-grams around it."""
+    starts, hashes = list_ngrams(words, part_of_word, _SHARED_WORDS)
+    _, ngrams = np.unique(hashes, return_inverse=True)
+    num_owners = int(owners.max(initial=0)) + 1
+    pairs = np.sort(ngrams * num_owners + owners[part_of_word[starts]])
+    distinct_pairs = pairs[np.diff(pairs, prepend=-1) != 0]
+    ngram_counts = np.bincount(distinct_pairs // num_owners)[ngrams]
+    counts = np.ones(len(words), np.int64)
+    for offset in range(_SHARED_WORDS):
+        counts[starts + offset] = np.maximum(counts[starts + offset], ngram_counts)
+    return counts
+
+
+def _find_allowed_words(words: Hashes, allowed: Sequence[str]) -> Flags:
+    """Return for each word whether it is in an n-gram of an allowed text."""
+    is_allowed = np.zeros(len(words), np.bool_)
+    if allowed:
+        known = np.concatenate([ngram_hashes(split_words(text).hashes, _SHARED_WORDS) for text in allowed])
+        starts = np.flatnonzero(np.isin(ngram_hashes(words, _SHARED_WORDS), known))
+        is_allowed[starts[:, None] + np.arange(_SHARED_WORDS)] = True
+    return is_allowed
+
+
+def _look_up_kinds(values: dict[int, float], kinds: Kinds) -> Floats:
+    """Return the value of each word's kind, or 1 for a kind that has none."""
+    return np.array([values.get(kind, 1.0) for kind in range(word_kinds.SYLLABLE + 1)])[kinds]
+
+
+def _find_common_parts(
+    items: Sequence[Item], table: npt.NDArray[np.void], texts: list[str], max_items: int
+) -> Flags:
+    """Return for each part whether more than ``max_items`` different items have its text."""
+    contents = [(item.question, item.answers, item.passage) for item in items]
+    distinct = {(text, contents[item]) for text, item in zip(texts, table["item"].tolist(), strict=True)}
+    counts = Counter(text for text, _ in distinct)
+    return np.array([0 < max_items < counts[text] for text in texts], np.bool_)
+
+
+def _choose_searched_parts(table: npt.NDArray[np.void], is_common: Flags) -> None:
+    """Set ``suffices`` and ``is_searched``, by the rules in this module's docstring."""
+
+    def find_largest_in_item(values: Floats) -> Floats:
+        largest = np.zeros(table["item"].max(initial=0) + 1)
+        np.maximum.at(largest, table["item"], values)
+        return largest[table["item"]]
+
+    size = table["size"]
+    is_question = table["role"] == QUESTION
+    is_answer = table["role"] == ANSWER
+    is_passage = table["role"] == PASSAGE
+    has_seeds = table["end"] - table["start"] >= SEED_WORDS
+    is_distinct = has_seeds & ~is_common & (size > 0)
+    is_long = size >= np.where(is_question, _MIN_LONG_QUESTION_SIZE, _MIN_LONG_ANSWER_SIZE)
+    table["suffices"] = is_distinct & is_long & ~is_passage
+
+    answer_size = find_largest_in_item(size * is_answer)
+    question_size = find_largest_in_item(size * is_question)
+    needs_answer = is_question & is_distinct & (answer_size > 0) & (size + answer_size >= MIN_PAIR_SIZE)
+    has_searched_question = find_largest_in_item(size * (is_question & is_distinct)) > 0
+    needs_question = (is_passage & has_seeds) | (is_answer & is_distinct & ~has_searched_question)
+    needs_question &= (question_size > 0) & (size + question_size >= MIN_PAIR_SIZE)
+    table["is_searched"] = table["suffices"] | needs_answer | needs_question

@@ -1,0 +1,197 @@
+"""Find the items that a text holds, by the rules that ``parts`` describes.
+
+The result depends only on the index and the text. A part that is mostly boilerplate, such as a licence above
+a task, would match every document with that boilerplate. So a first pass may count how many documents cover each
+word, and ``discount_shared_words`` then lowers the weight of the words that many of them share. A whole copy of
+a part scores 1 under any weights, however often it occurs.
+"""
+
+import bisect
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from tokenmill.data.contamination.alignment import align, find_bands, list_hits
+from tokenmill.data.contamination.index import ItemIndex
+from tokenmill.data.contamination.lookup import look_up
+from tokenmill.data.contamination.parts import ANSWER, MIN_PAIR_SIZE, PASSAGE, QUESTION, SEED_WORDS
+from tokenmill.data.contamination.words import Words, split_words
+from tokenmill.data.words.chunks import Offsets, ngram_hashes
+
+_MIN_COVERED_SIZE = 10
+"""A long part of which less is covered, because the rest is a template, counts as a short one."""
+_MAX_GAP_WORDS = 50
+"""How far from a question its answer or passage may be."""
+_MIN_SIZE_FOR_GAP = 6
+_MAX_LABEL_WORDS = 3
+"""After a question that is shorter than ``_MIN_SIZE_FOR_GAP``, only a label such as "Answer:" may come first."""
+_MIN_SCORE_BESIDE_PASSAGE = 0.8
+_MAX_DOCUMENTS_OF_OWN_TEXT = 8
+"""A word loses weight if more documents than this cover it."""
+_MAX_EDIT_WORDS = 3
+"""Up to this many rare words between shared ones are what the copies have edited, such as a name."""
+
+
+@dataclass(frozen=True)
+class Match:
+    """An item that a text holds."""
+
+    item: int
+    """The item's position in ``ItemIndex.items``."""
+    score: float
+    """The covered share of the weight of the item's best part, such as its question."""
+    spans: tuple[tuple[int, int], ...]
+    """Where the text holds parts of the item, as ascending ranges of characters."""
+
+
+@dataclass(frozen=True)
+class _Copy:
+    """A place where a text holds a part."""
+
+    part: int
+    item: int
+    score: float
+    positions: Offsets
+    """For each word of the part, its position in the searched words, or -1 if it is not covered."""
+    start: int
+    end: int
+    """The range of the text's words that the copy takes."""
+
+
+def find_items(index: ItemIndex, text: str) -> list[Match]:
+    """Return all items that a text holds, the best match first."""
+    words = split_words(text)
+    found = list(_find_copies(index, words))
+    by_item: dict[int, list[list[_Copy]]] = {}
+    for copies in _drop_lookalikes(index, found):
+        by_item.setdefault(copies[0].item, []).append(copies)
+    matches = []
+    for item, groups in by_item.items():
+        spans = {
+            (int(words.spans[copy.start, 0]), int(words.spans[copy.end - 1, 1]))
+            for copies in groups
+            for copy in copies
+        }
+        matches.append(Match(item, max(copies[0].score for copies in groups), tuple(sorted(spans))))
+    return sorted(matches, key=lambda match: (-match.score, match.spans[0], match.item))
+
+
+def count_covered_words(index: ItemIndex, text: str, counts: Counter[int]) -> None:
+    """Add 1 to ``counts`` for each word of ``index.words`` that a text covers in a match with edits."""
+    covered: set[int] = set()
+    for copy, *_ in _find_copies(index, split_words(text)):
+        if copy.score < 1:
+            covered.update((index.parts["start"][copy.part] + np.flatnonzero(copy.positions >= 0)).tolist())
+    counts.update(covered)
+
+
+def discount_shared_words(index: ItemIndex, counts: Mapping[int, int]) -> ItemIndex:
+    """Return an index with less weight for the words that many documents cover.
+
+    ``counts`` is the sum of ``count_covered_words`` over all documents.
+    """
+    shared = [word for word, count in counts.items() if count > _MAX_DOCUMENTS_OF_OWN_TEXT]
+    if not shared:
+        return index
+    weights = index.weights.copy()
+    for part in index.parts[np.unique(np.searchsorted(index.parts["end"], shared, "right"))]:
+        part_counts = np.array([counts.get(word, 0) for word in range(part["start"], part["end"])])
+        # An edited word counts as often as its neighbours. Otherwise an item that is often copied with other
+        # numbers would consist of its numbers, and no copy would match.
+        padded = np.pad(part_counts, _MAX_EDIT_WORDS, constant_values=part_counts.max())
+        windows = np.lib.stride_tricks.sliding_window_view(padded, _MAX_EDIT_WORDS + 1).max(axis=1)
+        part_counts = np.lib.stride_tricks.sliding_window_view(windows, _MAX_EDIT_WORDS + 1).min(axis=1)
+        excess = np.maximum(part_counts / _MAX_DOCUMENTS_OF_OWN_TEXT, 1)
+        weights[part["start"] : part["end"]] /= excess**2
+    return replace(index, weights=weights)
+
+
+def _find_copies(index: ItemIndex, words: Words) -> Iterator[list[_Copy]]:
+    """Yield each copy of a part that makes a match, followed by the copies of other parts near it."""
+    starts, rows = look_up(ngram_hashes(words.hashes, SEED_WORDS), index.seeds, index.sieve)
+    if not len(starts):
+        return
+    hits = list_hits(starts, rows, index.seed_starts, index.places)
+    hits.sort()
+    bands = find_bands(hits, index.parts, index.words, index.weights, words.hashes, words.kinds)
+    for number, low, high in bands.tolist():
+        copy = _align_part(index, number, words, range(len(words.hashes)), (low, high))
+        part = index.parts[number]
+        covered_size = part["size"] * np.count_nonzero(copy.positions >= 0) / len(copy.positions)
+        if part["suffices"] and covered_size >= _MIN_COVERED_SIZE:
+            yield [copy]
+        elif neighbours := list(_find_neighbours(index, words, copy, covered_size)):
+            yield [copy, *neighbours]
+
+
+def _find_neighbours(index: ItemIndex, words: Words, copy: _Copy, covered_size: float) -> Iterator[_Copy]:
+    """Yield the copies of answers near a copy of their question, or of the question near another part."""
+    role = index.parts["role"][copy.part]
+    for number in _list_parts(index, copy.item):
+        other = index.parts[number]
+        is_counterpart = other["role"] == (ANSWER if role == QUESTION else QUESTION)
+        if not is_counterpart or covered_size + other["size"] < MIN_PAIR_SIZE:
+            continue
+        length = int(other["end"] - other["start"])
+        question_size = covered_size if role == QUESTION else other["size"]
+        is_loose = role == PASSAGE or question_size >= _MIN_SIZE_FOR_GAP
+        reach = length + (_MAX_GAP_WORDS + length // 4 if is_loose else _MAX_LABEL_WORDS)
+        before = range(max(0, copy.start - reach), copy.start)
+        after = range(copy.end, copy.end + reach)
+        expected = after if role == QUESTION else before
+        min_score = min(other["min_score"], _MIN_SCORE_BESIDE_PASSAGE if role == PASSAGE else 1)
+        for window in (after, before) if is_loose else (expected,):
+            neighbour = _align_part(index, number, words, window, (-(length // 4), reach - length * 3 // 4))
+            if neighbour.score >= min_score:
+                yield neighbour
+                break
+
+
+def _list_parts(index: ItemIndex, item: int) -> range:
+    items = index.parts["item"]
+    return range(bisect.bisect_left(items, item), bisect.bisect_right(items, item))
+
+
+def _align_part(index: ItemIndex, number: int, words: Words, window: range, band: tuple[int, int]) -> _Copy:
+    """Return the best copy of a part in a window of the text's words, between two diagonals of that window."""
+    part = index.parts[number]
+    own = slice(part["start"], part["end"])
+    text = slice(window.start, window.stop)
+    score, positions = align(
+        index.words[own], index.weights[own], words.hashes[text], words.kinds[text], *band
+    )
+    covered = positions[positions >= 0]
+    if not len(covered):
+        return _Copy(number, int(part["item"]), 0.0, positions, 0, 0)
+    start = window.start + int(covered[0])
+    return _Copy(number, int(part["item"]), score, positions, start, window.start + int(covered[-1]) + 1)
+
+
+def _drop_lookalikes(index: ItemIndex, found: list[list[_Copy]]) -> list[list[_Copy]]:
+    """Leave out each match whose place in the text belongs to another item of the same evaluation set.
+
+    A place belongs to the item with the higher score, so that items which differ in a number are told apart.
+    If several items have the same answer, it belongs to those whose question the text holds too.
+    """
+    firsts = [copies[0] for copies in found]
+    if len({copy.item for copy in firsts}) < 2:
+        return found
+    roles = index.parts["role"]
+    asked = {copy.item for copies in found for copy in copies if roles[copy.part] == QUESTION}
+    starts = np.array([copy.start for copy in firsts])
+    ends = np.array([copy.end for copy in firsts])
+    kept = []
+    for copy, copies in zip(firsts, found, strict=True):
+        overlaps = np.minimum(ends, copy.end) - np.maximum(starts, copy.start)
+        rivals = (firsts[other] for other in np.flatnonzero(2 * overlaps > copy.end - copy.start))
+        is_beaten = any(
+            rival.item != copy.item
+            and index.items[rival.item].task == index.items[copy.item].task
+            and (rival.score, rival.item in asked) > (copy.score, copy.item in asked)
+            for rival in rivals
+        )
+        if not is_beaten:
+            kept.append(copies)
+    return kept
