@@ -24,7 +24,6 @@ from tokenmill.alignment.rows import RowEncoder
 from tokenmill.alignment.session import Session, load_dated_tokenizer
 from tokenmill.alignment.verdict.answers import choose_scored
 from tokenmill.cli import app
-from tokenmill.data.source_names import _name_entries
 from tokenmill.errors import ConfigError
 from tokenmill.executors.planning.estimate import InputOrigin
 from tokenmill.models.tuning import MergePart, Tuning
@@ -32,6 +31,7 @@ from tokenmill.run_folder.files.paths import locate_run_file
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.record.stored import RECORD_JSON, read_record, write_record
+from tokenmill.run_folder.source_names import name_entries
 from tokenmill.tokens.chat.row_formats import RowError
 from tokenmill.tokens.prompts import prompt_ids
 from tokenmill.tokens.special import TEMPLATE_NAME
@@ -505,7 +505,7 @@ def test_model_card_of_merged_model_lists_source_weights():
 )
 def test_public_names_of_sources_have_no_folders_or_passwords(paths, names):
     entries = [Source(paths=(path,)) for path in paths]
-    assert _name_entries(entries, [[path] for path in paths], is_public=True) == names
+    assert name_entries(entries, [[path] for path in paths], is_public=True) == names
 
 
 @pytest.mark.not_quick

@@ -699,7 +699,7 @@ def _show_results(
     """Print the final state of the jobs, the bill and the results, as text or as JSON."""
     report = storage.read_json(storage.join(run_dir, "report.json"))
     value = {"run": run_dir, "report": report_url, "jobs": [plain(view) for view in views]}
-    value |= {"funnel": report["funnel"], "results": results_of(report)}
+    value |= {"funnel": report["funnel"], "sources": report.get("sources", []), "results": results_of(report)}
 
     def print_text() -> None:
         # A JobError already lists why jobs failed, so the table of jobs then leaves the reasons out.

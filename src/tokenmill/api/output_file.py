@@ -31,6 +31,7 @@ from tokenmill.data.formats.column_types import FIXED
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.rows import has_rows, read_column_names
 from tokenmill.errors import ConfigError, InputError, TokenmillError
+from tokenmill.operations.sources import count_sources
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.document_ends import find_document_ends
 from tokenmill.run_folder.jobs.job import Piece, Recipe
@@ -189,10 +190,13 @@ def _write_documents(
         empty_table = EmptyTable(_read_input_columns(run_dir))
         return write_table(path, lambda: [empty_table], before_renaming=before_renaming)
 
+    manifests = filter(None, (folder.manifest() for folder in folders_of(run_dir).values()))
+    has_several_sources = any(count_sources(manifest["counters"]) > 1 for manifest in manifests)
+
     def list_shards() -> Iterator[TableShard]:
         for part in _cut_pieces(pieces):
             if has_own_columns:
-                yield OwnColumns(part)
+                yield OwnColumns(part, with_source=has_several_sources)
             else:
                 yield DocumentFields(part, is_parquet=file_format == "parquet")
 

@@ -391,10 +391,14 @@ def count_oom_kills() -> int:
 
 def allow_usual_open_files() -> None:
     """Raise macOS's default limit of 256 open files, since jobs rely on Linux's usual 1,024."""
-    if not IS_MACOS:
-        return
+    if IS_MACOS:
+        allow_open_files(_MAX_OPEN_FILES)
+
+
+def allow_open_files(count: int) -> None:
+    """Raise the soft limit on open files to ``count``, as far as the hard limit allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
+    wanted = count if hard == resource.RLIM_INFINITY else min(hard, count)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 

@@ -24,7 +24,8 @@ from tokenmill.data.block_report import Samples, count_content_kinds, report_blo
 from tokenmill.data.column_bypass import ColumnBypass, ColumnFilter
 from tokenmill.data.document import EXTENSION as DOCUMENTS_EXTENSION
 from tokenmill.data.document import Document
-from tokenmill.data.filters.base import Block
+from tokenmill.data.document_sources import SourceCounts, inherit_sources
+from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.custom import CustomBlock, block_of
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.flat_lines import parse_flat_lines
@@ -59,6 +60,7 @@ def run_blocks(
     _make_names_unique(pipeline)
     account = _open_account(task, reader, selects_rows=selects_rows)
     samples = Samples(removals=read_run_rules(task))  # example documents for the report
+    sources = SourceCounts()
 
     pieces = pieces_of(task, reader.input)
     max_documents = MAX_BATCH_DOCUMENTS if all(block.takes_batches for block in pipeline) else 1
@@ -76,20 +78,22 @@ def run_blocks(
             rejected_writer = stack.enter_context(
                 PortWriter(task, writer.rejected_port, options, skip_empty=True)
             )
-        rejected = _RejectedOutput(task, rejected_writer, samples)
-        kept = _KeptOutput(task, kept_writer, samples, rejected)
+        rejected = _RejectedOutput(task, rejected_writer, samples, sources)
+        kept = _KeptOutput(task, kept_writer, samples, sources, rejected)
 
         if len(pipeline) == 1 and isinstance(pipeline[0], ColumnFilter) and kept_writer is not None:
             account.parse_flat_lines = parse_flat_lines if kept_writer.takes_batches else None
-            bypass = ColumnBypass(pipeline[0], kept_writer, rejected_writer, samples)
-            batches = bypass.divert(read_lazily(pieces, reader, account, max_documents=max_documents))
+            bypass = ColumnBypass(pipeline[0], kept_writer, rejected_writer, samples, sources)
+            columns = read_lazily(pieces, reader, account, max_documents=max_documents)
+            batches = bypass.divert(sources.count_read(columns))
         else:
-            batches = read_batches(pieces, reader, account, max_documents=max_documents)
+            batches = sources.count_read(read_batches(pieces, reader, account, max_documents=max_documents))
         for batch in _chain_blocks(task, pipeline, batches, rejected):
             kept.write(batch)
         # This raises if too much of the input was broken, so it comes before the writers finish their files.
         report_reading(task, account)
     report_blocks(task, account, pipeline, samples)
+    sources.write(task.counters)
 
 
 def _chain_blocks(
@@ -100,7 +104,10 @@ def _chain_blocks(
     for block in blocks:
         block.on_drop = rejected.add
         block.document_guard = DocumentGuard(task, block.name, block.drop_failed)
-        batches = block.run_batches(batches)
+        if isinstance(block, Filter) and block.takes_batches:  # it passes on the documents that it gets
+            batches = block.run_batches(batches)
+        else:
+            batches = inherit_sources(block.run_batches, batches)
     return batches
 
 
@@ -111,10 +118,13 @@ class _RejectedOutput:
     depend on the batch size, such drops are buffered until the batch has passed all blocks.
     """
 
-    def __init__(self, task: Task, writer: PortWriter | None, samples: Samples) -> None:
+    def __init__(
+        self, task: Task, writer: PortWriter | None, samples: Samples, sources: SourceCounts
+    ) -> None:
         self._task = task
         self._writer = writer
         self._samples = samples
+        self._sources = sources
         self._batch_size = 0  # of the batch that is passing through the blocks; 0 between batches
         self._buffer: dict[int, tuple[str, str]] = {}  # id(document) -> the block's name and the reason
 
@@ -143,7 +153,9 @@ class _RejectedOutput:
     def _record(self, document: Document, block_name: str, reason: str) -> None:
         """Count a dropped document, and add the block and the reason to its metadata if it is written."""
         self._samples.reject(document, block_name, reason)
-        count_content_kinds(document, f"rejected/{block_name}/{reason}", self._task.counters)
+        outcome = f"rejected/{block_name}/{reason}"
+        count_content_kinds(document, outcome, self._task.counters)
+        self._sources.add(outcome, document.source)
         if self._writer is not None:
             document.annotate({"rejected_by": block_name, "reason": reason})
 
@@ -157,18 +169,27 @@ class _RejectedOutput:
             except FormatError as error:  # JSON cannot hold the document, so write its name and the error
                 metadata = {key: document.metadata[key] for key in ("rejected_by", "reason")}
                 metadata["error"] = f"{error.what}: {error.got}"
-                self._writer.write(Document(shorten(document.id), "", shorten(document.url), metadata))
+                name = Document(
+                    shorten(document.id), "", shorten(document.url), metadata, source=document.source
+                )
+                self._writer.write(name)
 
 
 class _KeptOutput:
     """Counts the documents that have passed all blocks, and writes them if there is a writer."""
 
     def __init__(
-        self, task: Task, writer: PortWriter | None, samples: Samples, rejected: _RejectedOutput
+        self,
+        task: Task,
+        writer: PortWriter | None,
+        samples: Samples,
+        sources: SourceCounts,
+        rejected: _RejectedOutput,
     ) -> None:
         self._task = task
         self._writer = writer
         self._samples = samples
+        self._sources = sources
         self._rejected = rejected
         self._guard = DocumentGuard(task, "writer")
 
@@ -179,6 +200,7 @@ class _KeptOutput:
             if not is_written:
                 batch = self._write_one_by_one(self._writer, batch)
         self._samples.keep_batch(batch)
+        self._sources.add_batch("kept", batch)
         for document in batch:
             if document.metadata:
                 count_content_kinds(document, "kept", self._task.counters)
@@ -201,6 +223,7 @@ class _KeptOutput:
                 written.append(document)
             else:  # a removal rule matches the document
                 self._task.counters.add("writer/dropped/removed", 1)
+                self._sources.add("rejected/writer/removed", document.source)
         return written
 
 

@@ -19,6 +19,7 @@ from tokenmill.data.block_report import Samples
 from tokenmill.data.column_lines import dump_columns
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, list_records
+from tokenmill.data.document_sources import SourceCounts
 from tokenmill.data.filters.base import Filter
 from tokenmill.data.packed_texts import pack_texts
 from tokenmill.data.text.prose import KINDS_KEY
@@ -50,12 +51,18 @@ class ColumnBypass:
     """Runs a job's only filter on the batches that the reader has kept as columns, and writes the results."""
 
     def __init__(
-        self, block: ColumnFilter, kept: PortWriter, rejected: PortWriter | None, samples: Samples
+        self,
+        block: ColumnFilter,
+        kept: PortWriter,
+        rejected: PortWriter | None,
+        samples: Samples,
+        sources: SourceCounts,
     ) -> None:
         self._block = block
         self._kept = kept
         self._rejected = rejected
         self._samples = samples
+        self._sources = sources
         # A column with one of these names would have to be moved, unpacked or counted for each document.
         self._special_keys = {"metadata", KINDS_KEY, "rejected_by", "reason", *block.annotated_keys}
 
@@ -108,6 +115,7 @@ class ColumnBypass:
         if self._rejected is not None:
             self._rejected.write_lines(dump_columns(dropped))
 
+        self._sources.add_batch("kept", kept)
         tally.documents_in += len(rows)
         tally.documents_out += len(kept)
         tally.bytes_in += int(texts.sizes.sum())
@@ -120,6 +128,7 @@ class ColumnBypass:
         counts = Counter(reasons)
         for reason, count in counts.items():
             block.tally.dropped[reason] = block.tally.dropped.get(reason, 0) + count
+            self._sources.add(f"rejected/{block.name}/{reason}", dropped.source, count)
         if any(self._samples.needs_rejected(block.name, reason) for reason in counts):
             for document, reason in zip(dropped, reasons, strict=True):
                 self._samples.reject(document, block.name, reason)

@@ -11,7 +11,7 @@ import orjson
 
 from tokenmill.base.jit import compiled_inline, compiled_lean
 from tokenmill.base.jit.arrays import append_to
-from tokenmill.data.document import add_layout, build_layout_metadata
+from tokenmill.data.document import add_origin, build_origin
 from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.formats.flat_lines import needs_escape
 from tokenmill.data.packed_texts import Bytes, Offsets, pack_texts
@@ -36,12 +36,11 @@ def dump_columns(rows: DocumentColumns) -> memoryview:
     The reader must have checked that JSON can hold the rows.
     """
     records = rows.metadata["metadata"]
-    option = orjson.OPT_SORT_KEYS
-    if rows.row_layout is not None:
-        layout_metadata = build_layout_metadata(rows.row_layout)
-        only_layout = orjson.Fragment(orjson.dumps(layout_metadata))
-        records = [add_layout(record, layout_metadata) if record else only_layout for record in records]
-        option = 0
+    layout = rows.row_layout
+    option = orjson.OPT_SORT_KEYS if layout is None else 0
+    if origin := build_origin(layout, rows.source):
+        only_origin = orjson.Fragment(orjson.dumps(origin))
+        records = [add_origin(record, origin, layout) if record else only_origin for record in records]
     values = np.frombuffer(_dump_in_lines(rows.ids, records, rows.urls, option), np.uint8)
     value_ends = np.flatnonzero(values == 0x0A)
     texts = pack_texts(rows.texts)

@@ -9,7 +9,8 @@ A documents file (``.jsonl.zst``, version 1) is zstd in the seekable format::
 Every line is a JSON object ``{"id", "text", "url", "metadata"}``. Any zstd tool reads the file. Our reader
 can start at any frame, so a file can be split into byte ranges for several shards. *Raw text* means the
 decompressed lines. Spaces before or after an object are left where documents were removed (see
-``removal_rules.frames``).
+``removal_rules.frames``). The stored metadata also has a document's source and the layout of its row, which
+readers take out again.
 
 Seek table: github.com/facebook/zstd, contrib/seekable_format/zstd_seekable_compression_format.md.
 """
@@ -32,6 +33,8 @@ from tokenmill.errors import FormatError, VersionError
 EXTENSION = ".jsonl.zst"
 VERSION = 1
 FRAME_BYTES = 1 << 20
+SOURCE_KEY = "tokenmill_source"
+"""The key of ``Document.source`` in the stored metadata. A column named ``source`` belongs to the user."""
 _POSITION_BITS = 40  # the low bits of a document's key, which hold its position in its file
 _SKIPPABLE = struct.Struct("<II")  # start of a skippable frame: magic number, size of the payload
 _HEADER = struct.Struct("<6sH")  # format name, version
@@ -62,7 +65,7 @@ class Document:
     """A text with its metadata."""
 
     id: str
-    """Identifier in the source."""
+    """Identifier within the source."""
     text: str
     """The document's text. For a web page, this is HTML until the text is extracted."""
     url: str = ""
@@ -85,6 +88,8 @@ class Document:
     """The column layout of the table row that the document was made from, or None."""
     scanned: tuple[str | bytes, Any] | None = field(default=None, compare=False, repr=False, kw_only=True)
     """The HTML and its parsed page, cached by the block ``page_language`` for ``extract``. Not stored."""
+    source: str = field(default="", compare=False, repr=False, kw_only=True)
+    """Name of the input from which a job first read the document, such as ``news``. Empty if unknown."""
 
     def annotate(self, values: Mapping[str, Any]) -> None:
         """Add values to the metadata without losing a user's column of the same name.
@@ -176,27 +181,32 @@ def dump_metadata(document: Document) -> bytes:
 
     For a document made from a table row, nested objects keep the order of their keys.
     """
-    if document.row_layout is None:
-        return orjson.dumps(document.metadata, option=orjson.OPT_SORT_KEYS | _NUMPY)
-    metadata = add_layout(document.metadata, build_layout_metadata(document.row_layout))
-    return orjson.dumps(metadata, option=_NUMPY)
+    layout = document.row_layout
+    metadata = add_origin(document.metadata, build_origin(layout, document.source), layout)
+    return orjson.dumps(metadata, option=_NUMPY if layout else orjson.OPT_SORT_KEYS | _NUMPY)
 
 
-def build_layout_metadata(layout: RowLayout) -> dict[str, Any]:
-    """Return the metadata of a row that has nothing but its layout, with the layout already as JSON."""
-    return {LAYOUT_KEY: orjson.Fragment(orjson.dumps(dump_layout(layout)))}
+def build_origin(layout: RowLayout | None, source: str) -> dict[str, Any]:
+    """Return the stored metadata of a document that has only a row layout and a source, already as JSON."""
+    origin = {LAYOUT_KEY: dump_layout(layout) if layout else "", SOURCE_KEY: source}
+    return {key: orjson.Fragment(orjson.dumps(value)) for key, value in origin.items() if value}
 
 
-def add_layout(metadata: dict[str, Any], layout_metadata: dict[str, Any]) -> dict[str, Any]:
-    """Return the metadata plus the serialised row layout, with the top-level keys sorted."""
-    return {**_sort_keys(tuple(metadata)), **metadata, **layout_metadata}
+def add_origin(metadata: dict[str, Any], origin: dict[str, Any], layout: RowLayout | None) -> dict[str, Any]:
+    """Return the metadata plus the result of ``build_origin``.
+
+    For a row, the top-level keys are sorted here, since orjson would also sort the keys within its cells.
+    """
+    if layout is None:
+        return {**metadata, **origin} if origin else metadata
+    return {**_sort_keys((*metadata, *origin)), **metadata, **origin}
 
 
 @functools.lru_cache(maxsize=_MAX_KEY_ORDERS)
 def _sort_keys(keys: tuple[str, ...]) -> dict[str, None]:
-    """Return a dictionary with the given metadata keys and the key of the row layout, in sorted order."""
+    """Return a dictionary with the given metadata keys in sorted order."""
     # Store plain strings, or a key of a subclass of str would reach later documents through the cache.
-    return dict.fromkeys(sorted([*map(str.__str__, keys), LAYOUT_KEY]))
+    return dict.fromkeys(sorted(map(str.__str__, keys)))
 
 
 def _quote(document: EncodedDocument) -> object:
@@ -226,22 +236,24 @@ def to_line(document: Document) -> bytes:
 def _append_lines(buffer: bytearray, documents: Iterable[Document]) -> None:
     """Append each document to a buffer as one line of JSON, like ``to_line``.
 
-    Consecutive documents usually share a row layout, which is then serialised only once. The lines are not
-    collected in a list, since every result of orjson occupies several kB however short it is.
+    Consecutive documents usually share a row layout and a source, which are then serialised only once. The
+    lines are not collected in a list, since every result of orjson occupies several kB however short it is.
     """
     layout = None
-    layout_metadata: dict[str, Any] = {}
+    source = ""
+    origin: dict[str, Any] = {}
     option = _SORTED_LINE
     for document in documents:
         text = _quote(document) if type(document) is EncodedDocument else document.text
         metadata = document.metadata
         try:
-            if document.row_layout is not layout:
+            if document.row_layout is not layout or document.source != source:
                 layout = document.row_layout
-                layout_metadata = build_layout_metadata(layout) if layout else {}
+                source = document.source
+                origin = build_origin(layout, source)
                 option = _LINE if layout else _SORTED_LINE
-            if layout_metadata:
-                metadata = add_layout(metadata, layout_metadata) if metadata else layout_metadata
+            if origin:
+                metadata = add_origin(metadata, origin, layout) if metadata else origin
             value = {"id": document.id, "metadata": metadata, "text": text, "url": document.url}
             buffer += orjson.dumps(value, option=option)
         except TypeError as error:

@@ -30,6 +30,7 @@ class DocumentColumns(Sequence[Document]):
     positions: Sequence[int]
     file_index: int
     row_layout: RowLayout | None
+    source: str = ""
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -55,6 +56,7 @@ class DocumentColumns(Sequence[Document]):
             positions=self.positions[index],
             file_index=self.file_index,
             row_layout=self.row_layout,
+            source=self.source,
         )
 
     def select(self, mask: Sequence[bool]) -> "DocumentColumns":
@@ -68,6 +70,7 @@ class DocumentColumns(Sequence[Document]):
             positions=list(itertools.compress(self.positions, mask)),
             file_index=self.file_index,
             row_layout=self.row_layout,
+            source=self.source,
         )
 
     def build_documents(self, kind: type[Document] = Document) -> list[Document]:
@@ -76,9 +79,11 @@ class DocumentColumns(Sequence[Document]):
         file_indices = itertools.repeat(self.file_index)
         documents = list(map(kind, self.ids, self.texts, self.urls, metadata, file_indices, self.positions))
         row_layout = self.row_layout
-        if row_layout is not None:
+        source = self.source
+        if row_layout is not None or source:
             for document in documents:
                 document.row_layout = row_layout
+                document.source = source
         return documents
 
 

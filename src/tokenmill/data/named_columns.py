@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import orjson
 
-from tokenmill.data.document import Document
+from tokenmill.data.document import SOURCE_KEY, Document
 from tokenmill.data.document_columns import ReadItem, unpack_items
 from tokenmill.data.formats.reading import ReadContext, ReaderConfig
 from tokenmill.data.row_layout import RowLayout, find_free_name
@@ -31,6 +31,8 @@ def configure_reader(piece: Piece, config: ReaderConfig) -> ReaderConfig:
     Raises:
         InputError: an option of the input can have no effect on this file, or in this job.
     """
+    if config.metadata_keys is not None and config.text_key:  # a document keeps its source in any case
+        config = replace(config, metadata_keys=(*config.metadata_keys, SOURCE_KEY))
     if not piece.columns:
         return config
     columns = load_columns(piece.columns)

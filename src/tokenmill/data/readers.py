@@ -30,6 +30,7 @@ from tokenmill.data import folder
 from tokenmill.data.batches import MAX_BATCH_DOCUMENTS, Batch, cut_batches
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import ReadItem, list_field
+from tokenmill.data.document_sources import add_sources
 from tokenmill.data.formats.account import Account, WholeInput
 from tokenmill.data.formats.office import office_worker
 from tokenmill.data.formats.pdf import pdf_worker
@@ -231,6 +232,8 @@ def _read_pieces(
                 max_rows = 1 if config.max_piece_records else max_documents
                 source = make_context(piece=piece, account=account, config=config, max_column_rows=max_rows)
                 batches = cut_batches(add_partition_columns(read(file, source), source), max_rows)
+                if source.form == "documents" and config.text_key:  # otherwise the metadata is the row itself
+                    batches = add_sources(batches, piece.source_name)
                 batches = itertools.islice(batches, config.max_piece_records or None)
                 yield from progress.follow(batches, planned_piece, file, len) if progress else batches
     if progress:

@@ -130,6 +130,11 @@ def list_text_cells(layout: RowLayout) -> frozenset[str]:
     return frozenset(layout.columns if layout.source else ()).difference(dict(layout.types))
 
 
+def has_column(layout: RowLayout | None, name: str) -> bool:
+    """Return whether a row has a column of this name, or such a key in its column ``metadata``."""
+    return layout is not None and (name in layout.columns or name in layout.nested)
+
+
 def find_free_name(name: str, prefix: str, taken: Container[str]) -> str:
     """Prepend ``prefix`` to ``name`` as often as needed to get a name that is not in ``taken``."""
     while name in taken:

@@ -1,38 +1,31 @@
-"""Assign the files of an input to the sources of a data mixture, and name those sources.
+"""Group the files of an input by the sources of a data mixture.
 
-Tokenization and the preparation of fine-tuning data call this module. The user gives an input as a list of
-*entries*, each a path or the result of a job. A *source* of the mixture is either one such entry (a *listed*
-source), or one top-level folder or file of the input. The class ``Source`` is more general: it describes
-where a whole input or one entry comes from.
+Tokenization and the preparation of fine-tuning data call this module. ``run_folder.source_names`` explains
+entries and sources, and chooses their names. A *listed* source is one entry of the input.
 
-Three kinds of names occur here:
-
-- The *input name* is the key of the input in the job's ``inputs``. The parameter ``name`` is always this one.
-- A *file name* is a file's path within the input, such as ``wiki/part-0.jsonl``.
-- A *source name*, such as ``wiki``, identifies a source in the mixture. This module chooses it.
+The parameter ``name`` is always the key of the input in the job's ``inputs``.
 """
 
 import functools
 import re
-from collections import Counter
-from collections.abc import Sequence
 
-from tokenmill import storage
 from tokenmill.errors import InputError
-from tokenmill.run_folder.files.paths import parse_latest_path, split_job_url
+from tokenmill.run_folder.files.paths import split_job_url
 from tokenmill.run_folder.jobs.job import Piece, Task
-from tokenmill.run_folder.jobs.sources import Source, differences, recorded_source
+from tokenmill.run_folder.jobs.sources import Source, recorded_source
 from tokenmill.run_folder.ledger import JobFolder, input_files, open_job_folder
-from tokenmill.run_folder.listing.options import split_options
+from tokenmill.run_folder.source_names import list_entries, name_entries, name_top
+from tokenmill.storage.paths import is_description
 
-_EXTENSION = re.compile(r"(?<=.)\.[A-Za-z]\w*(\.(gz|zst|xz|bz2))?$")
+_CONCATENATED = re.compile(r"documents/\d+-([^/]+)/")
+"""The start of a file name that ``concatenate`` gives to the output of a job."""
 
 
 def group_by_source(task: Task, name: str, *, as_listed: bool) -> dict[str, list[Piece]]:
     """Return the pieces (files or byte ranges) of the task's input ``name``, grouped by source name.
 
-    With ``as_listed``, each entry in the input's list is a source. Otherwise each top-level folder or file
-    is.
+    With ``as_listed``, each entry in the input's list is a source. Otherwise the name is the one for the
+    documents of a file that record no source.
 
     Raises:
         InputError: a file is in two entries.
@@ -48,15 +41,30 @@ def group_by_source(task: Task, name: str, *, as_listed: bool) -> dict[str, list
                 fix="put the files back as they were, or choose another --run-dir",
             )
         pieces_by_source.setdefault(
-            source_of_url[piece.url] if source_of_url else name_top(piece.name), []
+            source_of_url[piece.url] if source_of_url else _name_source(piece), []
         ).append(piece)
     return pieces_by_source
 
 
-def name_top(file_name: str) -> str:
-    """Return a file's source name: its top-level folder, or else the file name without extensions."""
-    top, slash, _ = file_name.partition("/")
-    return top if slash else re.sub(r"(?<=.)\.\w+(\.(gz|zst|xz|bz2))?$", "", top, count=1)
+def are_files_sources(task: Task, name: str) -> bool:
+    """Return whether the user has arranged an input's files as several sources, whatever they record."""
+    folder = open_job_folder(task)
+    if folder.num_shards() is None or folder.sources[name].results:
+        return False
+    return _count_planned_sources(folder, name) > 1
+
+
+@functools.lru_cache(maxsize=2)
+def _count_planned_sources(folder: JobFolder, name: str) -> int:
+    pieces = folder.list_planned_pieces(name)
+    return len({piece.source_name for piece in pieces if not is_description(piece.name)})
+
+
+def _name_source(piece: Piece) -> str:
+    """Return the source that the plan gives to a file. It has none for the output of a job of this run."""
+    if concatenated := _CONCATENATED.match(piece.name):
+        return piece.source_name or concatenated[1]
+    return piece.source_name or name_top(piece.name)
 
 
 @functools.lru_cache(maxsize=2)  # listing the whole input is slow, and a worker's shards share the result
@@ -107,7 +115,7 @@ def name_listed_sources(
     urls_by_entry = [[file.url for file in input_files(entry, name, run_url)] for entry in entries]
     source_of_url: dict[str, str] = {}
     for source_name, entry_urls in zip(
-        _name_entries(naming_entries, urls_by_entry, is_public=is_public), urls_by_entry, strict=True
+        name_entries(naming_entries, urls_by_entry, is_public=is_public), urls_by_entry, strict=True
     ):
         if shared_url := next((url for url in entry_urls if url in source_of_url), ""):
             raise InputError(
@@ -121,66 +129,6 @@ def name_listed_sources(
     return source_of_url
 
 
-def list_entries(whole: Source) -> list[Source]:
-    """Return the entries of an input's list: first the results of jobs, then the paths."""
-    paths = dict.fromkeys(path for part in (whole, *whole.parts) for path in part.paths)
-    return [*whole.results, *(Source(paths=(path,)) for path in paths)]
-
-
 def _identify(entry: Source) -> tuple[str, str]:
     """Return the job folder's name and the port, which identify a result even after a run is renamed."""
     return split_job_url(entry.folder).folder_name, entry.port
-
-
-def _name_entries(entries: Sequence[Source], urls: Sequence[Sequence[str]], *, is_public: bool) -> list[str]:
-    """Return a distinct source name for each entry, taken from its folder, file or run.
-
-    ``urls`` has the URLs of each entry's files.
-    """
-    # Remove the query of a URL, which may hold an access key.
-    paths = [
-        entry.label if entry.folder else re.sub(r"\?\w[\w-]*=[^#]*", "", entry.paths[0]) for entry in entries
-    ]
-    # A job's result is named after its run folder, and a path after its last component.
-    source_names = [
-        split_job_url(entry.folder).run_url.rpartition("/")[2]
-        if entry.folder
-        else _name_path(path, entry_urls)
-        for entry, path, entry_urls in zip(entries, paths, urls, strict=True)
-    ]
-    # A path outside the Hub may hold a password. Replace it with its source name and its ``#`` options.
-    if is_public:
-        paths = [
-            path if storage.is_hub(path) else source_name + path.removeprefix(split_options(path)[0])
-            for source_name, path in zip(source_names, paths, strict=True)
-        ]
-    # Distinguish equal source names by the parts in which their paths differ.
-    for source_name, count in Counter(source_names).items():
-        if count == 1:
-            continue
-        indices = [index for index, other in enumerate(source_names) if other == source_name]
-        folders = [re.sub(r"/\*[^/]*$", "", paths[index]) for index in indices]  # without a final wildcard
-        for index, difference in zip(indices, differences(folders), strict=True):
-            source_names[index] = difference if source_name in difference else f"{difference}/{source_name}"
-
-    # Replace special characters, and number the source names that are still equal.
-    distinct: list[str] = []
-    for source_name in source_names:
-        safe_name = re.sub(r"[^\w.-]+", "-", source_name).strip("-._") or "source"
-        while safe_name in distinct:
-            safe_name += f"-{len(distinct) + 1}"
-        distinct.append(safe_name)
-    return distinct
-
-
-def _name_path(path: str, urls: Sequence[str]) -> str:
-    """Return the source name of a path: its last component before any wildcard, without a file's extensions.
-
-    ``urls`` are the files that the path matches. They show whether that component is a file or a folder.
-    """
-    location = split_options(path)[0]
-    latest = parse_latest_path(location)
-    if latest and latest.port and latest.inner == "**":  # all files of a job's port: use the run's name
-        location = latest.run_url
-    last = re.split(r"[*?\[]", location)[0].rstrip("/-_.").rpartition("/")[2]
-    return _EXTENSION.sub("", last) if urls[0].partition("?")[0].endswith(f"/{last}") else last

@@ -12,19 +12,24 @@ import contextlib
 import functools
 import importlib.util
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
+from tokenmill.base import system
 from tokenmill.config.values import added, check_range
 from tokenmill.data.batch_encoder import BatchEncoder
 from tokenmill.data.batches import cut_batches
 from tokenmill.data.code.layout import RepositoryLayout, check_tokenizer_input
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns, list_field, list_file_indices
+from tokenmill.data.document_sources import SourceCounts, list_sources
 from tokenmill.data.formats.account import Account
 from tokenmill.data.guard import DocumentGuard
 from tokenmill.data.heldout import (
@@ -37,7 +42,7 @@ from tokenmill.data.loss_spans import label_mask
 from tokenmill.data.packed_texts import list_lengths
 from tokenmill.data.readers import ReaderConfig, read_lazily
 from tokenmill.data.removal_rules.later_jobs import without_removed
-from tokenmill.data.source_names import group_by_source
+from tokenmill.data.source_names import are_files_sources, group_by_source
 from tokenmill.data.task_reading import account_of, report_reading
 from tokenmill.data.vocabulary.tokenizer_report import add_to_report
 from tokenmill.data.vocabulary.tokenizer_training import (
@@ -51,6 +56,7 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 from tokenmill.run_folder.jobs.preloads import Preloads
 from tokenmill.run_folder.jobs.workload import Workload, workload
+from tokenmill.run_folder.source_names import make_safe
 from tokenmill.tokens import files
 from tokenmill.tokens.engine import Encoded
 from tokenmill.tokens.origins import tokenizer_at
@@ -62,6 +68,7 @@ from tokenmill.tokens.tokenizer import Tokenizer
 FILE_NAME = TOKENIZER_NAME
 _MIN_KERNEL_BYTES = 100_000_000
 """A job with less input would lose more time by importing Numba than the kernels save."""
+_SPARE_OPEN_FILES = 256
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,10 +103,11 @@ class TokenizeConfig:
     by_source: bool = added(False)
     """Write separate token shards for each source, as ``train/SOURCE/NNNNN.tokens``.
 
-    Each top-level folder or file of the input is one source. A file's source is named without its extensions.
+    The output of a job, or a single file, has the sources that its documents record. In other inputs, each
+    top-level folder or file is one source. A file's source is named without its extensions.
     """
     sources_as_listed: bool = added(False)
-    """With ``by_source``, treat each entry of the input's list as one source.
+    """With ``by_source``, treat each entry of the input's list as one source, whatever its documents record.
 
     Unless you set this option, a recipe turns it on when the list has several entries.
     """
@@ -250,16 +258,30 @@ def run(config: TokenizeConfig, task: Task) -> None:
         FormatError: a document's loss spans are invalid.
     """
     tokenizer = load_document_tokenizer(task, config)
-    # A shard without input has no sources, but must still write a file to each output.
-    if not config.by_source or not task.inputs(config.documents_input):
-        _write_shards(config, task, tokenizer, task.shard_name, _read_shard(task, config, tokenizer))
-        return
-    sources = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
+    pieces = task.inputs(config.documents_input)
+    groups: Mapping[str, Sequence[Piece]] = {"": pieces}
+    if config.by_source:
+        groups = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
     account = _open_account(task, config, tokenizer)
-    for source, pieces in sources.items():
-        batches = read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
-        _write_shards(config, task, tokenizer, f"{source}/{task.shard_name}", batches)
+    shards = _TokenShards(config, task, tokenizer)
+    for source, group in groups.items():
+        batches = read_lazily(group, config.reader, account, max_documents=config.batch_documents)
+        if config.by_source:
+            replaces = config.sources_as_listed or are_files_sources(task, config.documents_input)
+            batches = _with_source(batches, source, replaces=replaces)
+        shards.write(batches)
     count_broken(task, account)
+    shards.finish()
+
+
+def _with_source(
+    batches: Iterator[Sequence[Document]], source: str, *, replaces: bool
+) -> Iterator[Sequence[Document]]:
+    """Give a source to the documents that have none, or with ``replaces`` to all documents."""
+    for batch in batches:
+        for item in [batch] if type(batch) is DocumentColumns else batch:
+            item.source = source if replaces else item.source or source
+        yield batch
 
 
 def load_document_tokenizer(task: Task, config: TokenizeConfig) -> Tokenizer:
@@ -288,44 +310,106 @@ def _end_of_text(tokenizer: Tokenizer) -> str:
     )
 
 
-def _write_shards(
-    config: TokenizeConfig, task: Task, tokenizer: Tokenizer, name: str, batches: Iterator[Sequence[Document]]
-) -> None:
-    """Encode the batches, and write one training shard and one held-out shard."""
-    sources = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
-    with contextlib.ExitStack() as stack:
-        outputs = {}
-        for port in ("train", "heldout"):
-            file = stack.enter_context(task.output(f"{port}/{name}.tokens"))
-            outputs[port] = ShardOutput(
-                file,
-                vocab_size=tokenizer.vocab_size,
-                tokenizer_sha256=tokenizer.sha256,
-                end_id=tokenizer.end_id,
-                has_mask=bool(config.loss_spans_key),
-                provenance=ProvenanceWriter(sources) if config.provenance else None,
-            )
-        encoded_batches = _encode_batches(task, config, tokenizer, batches)
+class _TokenShards:
+    """Writes a task's training shard and held-out shard, or with ``by_source`` those of each source."""
+
+    def __init__(self, config: TokenizeConfig, task: Task, tokenizer: Tokenizer) -> None:
+        self._config = config
+        self._task = task
+        self._tokenizer = tokenizer
+        self._file_names = {piece.file_index: piece.name for piece in task.inputs(config.documents_input)}
+        self._counts = SourceCounts()
+        self._num_opened: Counter[str] = Counter()  # by folder
+
+    def write(self, batches: Iterator[Sequence[Document]]) -> None:
+        """Encode the batches, and write them into new shards."""
+        config = self._config
+        with contextlib.ExitStack() as stack:
+            outputs = {} if config.by_source else {"": self._open(stack, "")}
+            for batch, encoded, heldout in self._encode(self._counts.count_read(batches)):
+                mask = label_mask(batch, encoded, config, self._tokenizer) if config.loss_spans_key else None
+                lengths = encoded.count_ids()
+                for source, is_own in _mark_sources(batch):
+                    self._counts.add("kept", source, int(np.count_nonzero(lengths[is_own])))
+                    self._counts.add("kept_tokens", source, int(lengths[is_own].sum()))
+                    folder = _name_folder(source) if config.by_source else ""
+                    if folder not in outputs:
+                        system.allow_open_files(_SPARE_OPEN_FILES + 2 * len(outputs))
+                        outputs[folder] = self._open(stack, folder)
+                    _add_chosen(outputs[folder]["train"], batch, encoded, mask, is_own & ~heldout)
+                    _add_chosen(outputs[folder]["heldout"], batch, encoded, mask, is_own & heldout)
+            for output_by_port in outputs.values():
+                self._close(output_by_port)
+
+    def finish(self) -> None:
+        """Report the counts of each source."""
+        # A job without any document must still write a file to each output.
+        if not self._num_opened and self._task.num_shards == 1:
+            with contextlib.ExitStack() as stack:
+                self._close(self._open(stack, ""))
+        self._counts.count_missing("rejected/tokenizer/left_out")
+        self._counts.write(self._task.counters)
+
+    def _encode(
+        self, batches: Iterator[Sequence[Document]]
+    ) -> Iterator[tuple[Sequence[Document], Encoded, NDArray[np.bool_]]]:
+        """Yield each batch with its token ids and the mask of its held-out documents."""
+        config = self._config
+        num_shards = self._task.num_shards
+        encoded_batches = _encode_batches(self._task, config, self._tokenizer, batches)
         chosen = choose_heldout(
-            encoded_batches, config.heldout_share, config.min_heldout_documents, num_shards=task.num_shards
+            encoded_batches, config.heldout_share, config.min_heldout_documents, num_shards=num_shards
         )
         # Only a small corpus has one shard.
-        if config.repositories and task.num_shards == 1 and not config.min_heldout_documents:
-            chosen = train_on_large_documents(chosen, config.heldout_share)
-        for batch, encoded, heldout in chosen:
-            mask = label_mask(batch, encoded, config, tokenizer) if config.loss_spans_key else None
-            _add_chosen(outputs["train"], batch, encoded, mask, ~heldout)
-            _add_chosen(outputs["heldout"], batch, encoded, mask, heldout)
-        for output in outputs.values():
+        if config.repositories and num_shards == 1 and not config.min_heldout_documents:
+            return train_on_large_documents(chosen, config.heldout_share)
+        return chosen
+
+    def _open(self, stack: contextlib.ExitStack, folder: str) -> dict[str, ShardOutput]:
+        """Open a shard in a folder of each port. A folder that is opened again gets further shards."""
+        number = self._num_opened[folder]
+        self._num_opened[folder] += 1
+        name = f"{self._task.shard_name}-{number}" if number else self._task.shard_name
+        return {
+            port: ShardOutput(
+                stack.enter_context(self._task.output(posixpath.join(port, folder, f"{name}.tokens"))),
+                vocab_size=self._tokenizer.vocab_size,
+                tokenizer_sha256=self._tokenizer.sha256,
+                end_id=self._tokenizer.end_id,
+                has_mask=bool(self._config.loss_spans_key),
+                provenance=ProvenanceWriter(self._file_names) if self._config.provenance else None,
+            )
+            for port in ("train", "heldout")
+        }
+
+    def _close(self, output_by_port: Mapping[str, ShardOutput]) -> None:
+        task = self._task
+        for port, output in output_by_port.items():
             output.close()
-    for port, output in outputs.items():
-        task.counters.add(f"{port}_documents", output.num_documents)
-        task.counters.add(f"{port}_tokens", output.num_tokens)
-        task.log.info(
-            "%s: %d tokens, %d bytes of provenance", port, output.num_tokens, output.provenance_bytes
-        )
-    rows = [(port, output.num_tokens) for port, output in outputs.items()]
-    task.report.bars("Tokens", unit="tokens", rows=rows)
+            task.counters.add(f"{port}_documents", output.num_documents)
+            task.counters.add(f"{port}_tokens", output.num_tokens)
+            task.log.info(
+                "%s: %d tokens, %d bytes of provenance", port, output.num_tokens, output.provenance_bytes
+            )
+        rows = [(port, output.num_tokens) for port, output in output_by_port.items()]
+        task.report.bars("Tokens", unit="tokens", rows=rows)
+
+
+def _mark_sources(batch: Sequence[Document]) -> Iterator[tuple[str, NDArray[np.bool_]]]:
+    """Yield each source of a batch with the mask of its documents."""
+    sources = list_sources(batch)
+    if len(sources) == 1:
+        yield sources[0], np.ones(len(batch), np.bool_)
+        return
+    numbers = {source: number for number, source in enumerate(sources)}
+    source_numbers = np.array([numbers[document.source] for document in batch])
+    for source, number in numbers.items():
+        yield source, source_numbers == number
+
+
+def _name_folder(source: str) -> str:
+    """Return the folder of a source's shards. A source that a file records may be any text."""
+    return source if re.fullmatch(r"[^/\\\0]*[^/\\\0.][^/\\\0]*", source) else make_safe(source)
 
 
 def _add_chosen(

@@ -4,6 +4,7 @@ watch, cost, goodput                     poll the progress and resource usage of
 progress, tables, terminal, job_labels   print progress and usage
 training_labels                          texts about training runs and events, for terminal and report
 report, funnel, report_page, results     report.json, report.html, and the summary in the terminal
+sources                                  the documents, drops and tokens of each source
 report_sections/                         the parts of report.html, which the live pages share
 runs/                                    lists of runs, and the remaining time of a whole run
 explain, attach, cancel                  examine or stop a job or a shard

@@ -32,6 +32,7 @@ from tokenmill.operations.planning.budget import with_times
 from tokenmill.operations.report_page import html_page
 from tokenmill.operations.report_sections.files import build_text_warnings
 from tokenmill.operations.report_sections.protection import protection_figures
+from tokenmill.operations.sources import list_source_rows
 from tokenmill.operations.sweep import summarise_sweep
 from tokenmill.operations.training_labels import collect_events
 from tokenmill.run_folder.evidence.records import AttemptRecord
@@ -172,6 +173,7 @@ def _build_report(run_url: str) -> dict[str, Any]:
         "timeline": timeline,
         "events": collect_events(run_url, _MAX_EVENTS),
         "funnel": funnel_of(jobs),
+        "sources": list_source_rows(jobs),
         "reading": reading_of(jobs),
     }
     if budget := run["recipe"].get("budget"):

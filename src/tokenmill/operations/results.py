@@ -31,6 +31,7 @@ from tokenmill.operations.tables import (
     print_funnel,
     print_heading,
     print_reading,
+    print_sources,
     print_table,
     terminal_width,
 )
@@ -66,6 +67,7 @@ _SCORECARD_JOB_PREFIXES = ("evaluate-", "results-", "lm-eval-", "leaderboard")
 _ALWAYS_SHOWN_TABLES = (
     *_SCORE_TABLES,
     "Quality buckets",
+    "Evaluation sets",
     "Agreement with ",
     HITS_TITLE,
     "Options of ",
@@ -219,6 +221,7 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
     funnel by kind of content.
     """
     print_funnel(report["funnel"], with_content=with_content)
+    print_sources(report.get("sources", ()))
     for job in report["jobs"]:
         for table in (*language_loss_figures(job), *consent_figures(job, only_notable=True)):
             _print_table(table)

@@ -16,6 +16,7 @@ from tokenmill.operations.alerts.log import event_line
 from tokenmill.operations.cost import total
 from tokenmill.operations.funnel import list_content
 from tokenmill.operations.job_labels import shards_done, time_left_label
+from tokenmill.operations.sources import count_dropped, group_by_last_job, has_lost_most, share_kept
 from tokenmill.operations.training_labels import goodput_label, goodput_rows, progress_label
 from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.files.events import Event
@@ -29,6 +30,7 @@ _MAX_NAMED_JOBS = 12
 _MAX_PARENTS = 8
 _MAX_REASONS = 4
 """Number of drop reasons that are printed for each job. The HTML report shows more."""
+_MAX_SOURCES = 12
 _MAX_WIDTH = 100
 _RECORD_GROUP_LABELS = {"broken": "unreadable", "skipped": "passed over", "noted": "odd, but read"}
 """The label of each group of problematic input records, by its key in the rows of ``reading_of``."""
@@ -198,6 +200,33 @@ def _print_content(rows: Sequence[Mapping[str, Any]], width: int) -> None:
         print(
             f"  {row['job']:<{width}}  {num_in:>9,} -> {kept:>9,}  {kept / num_in:>4.0%} kept  {row['kind']}"
         )
+
+
+@filtered_streams()
+def print_sources(rows: Sequence[Mapping[str, Any]]) -> None:
+    """Print the documents, tokens and main drop reason of each source, from ``list_source_rows``."""
+    groups = group_by_last_job(rows)
+    for job, group in groups.items():
+        print_heading("Documents by source" if len(groups) == 1 else f"Documents by source, after {job}")
+        shown = group[:_MAX_SOURCES]
+        width = max(len(row["source"]) for row in shown)
+        for row in shown:
+            print(f"  {row['source']:<{width}}  {_describe_source(row)}")
+        if others := group[_MAX_SOURCES:]:
+            num_losing = sum(map(has_lost_most, others))
+            losing = f"; {num_losing:,} of them lost most of their documents" if num_losing else ""
+            print(f"  and {counted(len(others), 'more source')} in the report{losing}")
+
+
+def _describe_source(row: Mapping[str, Any]) -> str:
+    text = f"{row['documents_in']:>9,} -> {row['documents']:>9,}  {share_kept(row):>4.0%} kept"
+    if row["tokens"] is not None:
+        text += f"  {row['tokens']:>11,} tokens"
+    if row["dropped"]:
+        reason, count = row["dropped"][0]
+        num_others = count_dropped(row) - count
+        text += f"  {-count:,} {reason}" + (f", {-num_others:,} other" if num_others else "")
+    return text
 
 
 @filtered_streams()

@@ -13,6 +13,7 @@ from tokenmill.recipes.draft import RecipeDraft, paths_of
 from tokenmill.recipes.inherited_prompts import find_prompt_source
 from tokenmill.run_folder.jobs.kinds import JobKind
 from tokenmill.run_folder.listing.samples import name_newest_sample
+from tokenmill.run_folder.source_names import MAX_SOURCES
 
 _MIN_HELDOUT_QUESTIONS = 50
 """The fewest held-out questions: enough to show that a fifth of the answers have become right."""
@@ -51,7 +52,7 @@ def _tokenizes_listed_sources(draft: RecipeDraft, job: str, config: Mapping[str,
     if not config.get("by_source") or not draft.is_built_in_for(job, "tokens"):
         return False
     source = draft.inputs_of(job).get(str(config.get("documents_input", "documents")))
-    return len(paths_of(draft.inputs.get(str(source)))) > 1
+    return 1 < len(paths_of(draft.inputs.get(str(source)))) <= MAX_SOURCES
 
 
 def _splits_rows(draft: RecipeDraft, job: str, config: Mapping[str, Any]) -> bool:

@@ -161,14 +161,6 @@ def _check_reader(draft: RecipeDraft, job: str, key: str, entries: Sequence[str]
             got=", ".join(entries),
             fix="name one input of the recipe, and give that input a list of paths",
         )
-    config = draft.jobs[job].get("config")
-    if isinstance(config, Mapping) and config.get("by_source"):
-        raise ConfigError(
-            "a list is read as one source, so by_source would not separate its entries",
-            where=str(place),
-            got=", ".join(entries),
-            fix="tokenize each entry in a separate job, and name these jobs in the training job's mixture",
-        )
 
 
 def _name_concatenation(sources: Sequence[str]) -> str:

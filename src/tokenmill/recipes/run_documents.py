@@ -32,6 +32,7 @@ from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import refuse_missing_removals
 
 _DOCUMENTS = "documents"
+_ROW_KEYS = ("rows", "heldout_rows")
 _CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
 _ACCEPTING_OPTION = "allow_uncleaned"
 _CHECKED_ROLES = ("tokens", "text_index", "publication")
@@ -39,7 +40,7 @@ _CHECKED_ROLES = ("tokens", "text_index", "publication")
 
 
 def use_last_documents(draft: RecipeDraft) -> RecipeDraft:
-    """Replace each run folder that is read as documents with ``RUN:job.port`` of its final documents.
+    """Replace each run folder that is read as documents or rows with ``RUN:job.port`` of its final documents.
 
     Raises:
         InputError: such a run has no documents, or ends in several sets of them.
@@ -47,6 +48,8 @@ def use_last_documents(draft: RecipeDraft) -> RecipeDraft:
     document_inputs = {_DOCUMENTS}
     for job in draft.jobs:
         document_inputs.update(str(draft.inputs_of(job)[key]) for key in find_document_keys(draft, job))
+        if draft.is_built_in_for(job, "examples"):  # it reads documents as the rows that they were made from
+            document_inputs.update(str(draft.inputs_of(job).get(key, _DOCUMENTS)) for key in _ROW_KEYS)
     for name, value in draft.inputs.items():
         if name not in document_inputs or not draft.need_inputs:
             continue

@@ -72,6 +72,7 @@ from tokenmill.run_folder.listing.locations import files_of_paths, list_input, r
 from tokenmill.run_folder.positions import check_same_files
 from tokenmill.run_folder.quota.folding import Folding, remove_leases
 from tokenmill.run_folder.quota.release import release_ready
+from tokenmill.run_folder.source_names import list_entries, name_sources
 from tokenmill.storage.names import MANIFEST_JSON
 
 
@@ -196,7 +197,7 @@ class JobFolder(JobRecords):
     def publish_plan(self) -> None:
         """Create the plan from the current inputs and publish it, unless a plan already exists."""
         self._pin_missing_listings()
-        files = {name: self.list_input(name) for name in self.sources}
+        files = {name: self._list_with_sources(name) for name in self.sources}
         for name, listed in files.items():
             check_same_files(self, name, listed)
         shards = make_plan(self.job, files)
@@ -207,6 +208,20 @@ class JobFolder(JobRecords):
         input_urls = {file.url for listed in files.values() for file in listed}
         self._withdraw_stale_work(digest, input_urls)
         storage.publish_once(self.at("plan.jsonl"), dump_plan(header, shards, files))
+
+    def _list_with_sources(self, name: str) -> list[InputFile]:
+        """List the files of an input, each with the name of its source."""
+        source = self.sources[name]
+        paths = [path for part in (source, *source.parts) for path in part.paths]
+        pinned = read_pins(self.run_url, paths) if len(list_entries(source)) > 1 else {}
+
+        def list_urls(entry: Source) -> list[str]:
+            if entry.folder:
+                return [file.url for file in _parent_files(entry)]
+            return [file.url for file in pinned.get(entry.paths[0]) or list_input(entry.paths[0])]
+
+        by_source = bool(self.job.config.get("by_source"))
+        return name_sources(source, self.list_input(name), list_urls, by_source=by_source)
 
     def _pin_missing_listings(self) -> None:
         """Pin the inputs that the driver could not list, since an earlier job had yet to write them."""

@@ -20,12 +20,13 @@ from tokenmill.config.values import unknown
 from tokenmill.data.chat_rows import read_chat_rows
 from tokenmill.data.dedup.clusters.stages import Letters, SharedStages, StageMail
 from tokenmill.data.formats.account import Account
-from tokenmill.data.source_names import find_listed_sources, list_entries, name_listed_sources, name_top
+from tokenmill.data.source_names import find_listed_sources, name_listed_sources
 from tokenmill.errors import ConfigError, FormatError, InputError
 from tokenmill.run_folder.jobs.job import Piece, Shard, Task
 from tokenmill.run_folder.jobs.sources import Source
 from tokenmill.run_folder.ledger import input_files, open_job_folder
 from tokenmill.run_folder.listing.split_names import find_untrained
+from tokenmill.run_folder.source_names import list_entries, name_top
 from tokenmill.storage import paths
 from tokenmill.tokens.chat.row_formats import Row
 from tokenmill.tokens.shuffling import key_of

@@ -21,6 +21,7 @@ import orjson
 from tokenmill.config.values import check_range
 from tokenmill.data.code.parts import join_files, repository_of
 from tokenmill.data.document import Document, Frame, read_frames, read_lines, to_line
+from tokenmill.data.document_sources import take_source
 from tokenmill.data.filters.code_origin import path_of
 from tokenmill.data.readers import ReaderConfig, open_piece, read_documents
 from tokenmill.data.source_files.spool import Spool, temporary_file
@@ -119,6 +120,12 @@ def run_join(config: JoinFilesConfig, task: Task) -> None:
                 task.counters.add("parts", 1)
 
 
+def _parse_line(line: bytes) -> Document:
+    document = Document(**orjson.loads(line))
+    take_source(document)
+    return document
+
+
 def _group_key(document: Document) -> str:
     """Return the key by which files are grouped. A file without a repository is a group of its own."""
     return f"{repository_of(document) or document.id}\n{document.url}"
@@ -136,7 +143,7 @@ def _sort(documents: Iterable[Document]) -> Iterator[Document]:
             sort_key = (_hash_group(document), _group_key(document), path_of(document, "path"), number)
             spool.add(sort_key, to_line(document))
         for key in spool.sorted_keys():
-            yield Document(**orjson.loads(spool.read(key)))
+            yield _parse_line(spool.read(key))
 
 
 def _cut(files: Iterable[Document], max_characters: int) -> Iterator[list[Document]]:
@@ -206,7 +213,7 @@ def _find_frame(file: BinaryIO, frames: Sequence[Frame], low: int) -> int:
 
 
 def _read_frame(file: BinaryIO, frame: Frame) -> Iterator[Document]:
-    return (Document(**orjson.loads(line)) for _, line in read_lines(file, frame) if not line.isspace())
+    return (_parse_line(line) for _, line in read_lines(file, frame) if not line.isspace())
 
 
 def _unsorted(piece: Piece) -> FormatError:

@@ -47,6 +47,7 @@ def join_files(files: Sequence[Document], number: int) -> Document:
         text="".join(f"{path_of(file, 'path')}\n{file.text}\n" for file in files),
         url=first.url,
         metadata=metadata,
+        source=first.source,
     )
 
 

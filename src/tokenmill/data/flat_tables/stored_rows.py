@@ -14,11 +14,11 @@ from typing import Any
 import orjson
 
 from tokenmill import storage
-from tokenmill.data.document import Document, Frame, read_frame, read_frames
+from tokenmill.data.document import SOURCE_KEY, Document, Frame, read_frame, read_frames
 from tokenmill.data.flat_tables.batches import CellTypes, RowBatch, restore_batches
 from tokenmill.data.flat_tables.conversions import list_conversions
 from tokenmill.data.formats.tables import COLUMNS
-from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, load_layout
+from tokenmill.data.row_layout import LAYOUT_KEY, RowLayout, has_column, load_layout
 from tokenmill.errors import FormatError
 
 SHARD_BYTES = 4_000_000
@@ -94,10 +94,14 @@ class OwnColumns:
     """A shard of stored documents that is read with the columns of the user's input tables."""
 
     stored: ListedLines | StoredFrames
+    with_source: bool = False
+    """Whether the source is among the columns that jobs add to a row."""
 
     def read_batches(self) -> list[RowBatch]:
         """Restore the shard's original rows, in batches."""
-        frames = map(_build_documents, self.stored.read_records())
+        frames = (
+            _build_documents(records, with_source=self.with_source) for records in self.stored.read_records()
+        )
         return [batch for documents in frames for batch in restore_batches(documents)]
 
 
@@ -112,12 +116,15 @@ class EmptyTable:
         return [RowBatch(CellTypes(), columns=dict.fromkeys(self.columns, ()))]
 
 
-def _build_documents(records: Records) -> list[Document]:
+def _build_documents(records: Records, *, with_source: bool) -> list[Document]:
     documents = []
     for layout, group in _group_by_layout(records):
+        keeps_source = with_source or has_column(layout, SOURCE_KEY)
         for identity, text, url, metadata in map(itemgetter(*COLUMNS), group):
             if layout is not None:
                 del metadata[LAYOUT_KEY]
+            if not keeps_source:
+                metadata.pop(SOURCE_KEY, None)
             documents.append(Document(identity, text, url, metadata, row_layout=layout))
     return documents
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import orjson
 
 from tokenmill.config.values import added, check_range
-from tokenmill.data.document import Document
+from tokenmill.data.document import SOURCE_KEY, Document
 from tokenmill.data.formats.account import Account
 from tokenmill.data.formats.characters import repair_strings
 from tokenmill.data.formats.kept_rows import (
@@ -29,7 +29,7 @@ from tokenmill.data.formats.kept_rows import (
 )
 from tokenmill.data.formats.metadata import make_writable
 from tokenmill.data.formats.text_cells import CellFinder, is_conversation, join_cells, list_text_columns
-from tokenmill.data.row_layout import RowLayout
+from tokenmill.data.row_layout import RowLayout, has_column
 from tokenmill.data.terms_of_use.signals import read_signals
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece
@@ -332,6 +332,8 @@ class ReadContext:
         # A record with a layout in its metadata is a user's row that an earlier job has stored.
         stored = read_stored_row(value) if is_object and "metadata" in value else None
         if stored and (self.form != "documents" or not self.config.text_key):
+            if not has_column(stored.row_layout, SOURCE_KEY):
+                stored.metadata.pop(SOURCE_KEY, None)
             value = restore_row(stored)  # no text is wanted, so read the user's original columns
             stored = None
         # The form "rows" accepts only objects. Any other value is counted as broken further down.

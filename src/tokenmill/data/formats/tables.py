@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from tokenmill.base.extras import optional
-from tokenmill.data.document import ByteSink, Document, dump_metadata, to_line
+from tokenmill.data.document import SOURCE_KEY, ByteSink, Document, dump_metadata, to_line
 from tokenmill.data.formats.arrow_arrays import build_array
 from tokenmill.data.formats.column_types import (
     FIXED,
@@ -93,7 +93,8 @@ class TableSink:
         row: tuple[Any, ...] = (document.id, document.text, document.url, metadata)
         num_bytes = sum(len(item) if item.isascii() else len(item.encode()) for item in row)
         if self._types is not None:  # replace the JSON string with one cell per metadata key
-            metadata_cells = (document.metadata.get(key) for key, _ in self._types)
+            values = {SOURCE_KEY: document.source or None, **document.metadata}
+            metadata_cells = (values.get(key) for key, _ in self._types)
             row = (document.id, document.text, document.url, *metadata_cells)
             num_bytes += 8 * len(row)  # a null takes memory too
         if self._pending_bytes and self._pending_bytes + num_bytes > self._group_bytes:

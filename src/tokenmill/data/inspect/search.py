@@ -26,6 +26,7 @@ from tokenmill.base.extras import optional
 from tokenmill.base.internals import missing_internal
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.document import ByteSink, Document, dump_metadata
+from tokenmill.data.document_sources import take_source
 from tokenmill.data.groups import domain_of
 from tokenmill.data.inspect.queries import GAP, WORD_FIELDS, ParsedQuery, build_analyzer, mark_gaps
 from tokenmill.data.readers import ReaderConfig, read_documents
@@ -170,7 +171,9 @@ def _restore(stored: Any) -> Document:
         metadata["rejected_by"], _, metadata["reason"] = drop_reason.partition(": ")
     layout = find_layout(metadata)
     metadata.pop(LAYOUT_KEY, None)
-    return Document(identity, text.replace(GAP, ""), url, metadata, row_layout=layout)
+    document = Document(identity, text.replace(GAP, ""), url, metadata, row_layout=layout)
+    take_source(document)
+    return document
 
 
 def pack(folder: Path, file: ByteSink) -> None:

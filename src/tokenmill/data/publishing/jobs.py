@@ -124,6 +124,7 @@ def run_schema(config: SchemaConfig, task: Task) -> None:
         fix = "run `tokenmill report RUN` on the run that made the input, to see where documents were dropped"
         raise InputError("there are no documents to publish", where="inputs.documents", fix=fix)
     survey.restore_text_columns()
+    survey.add_source_column()
     with task.output("schema/schema.json") as file:
         file.write(storage.dump_json(survey.record()))
 

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tokenmill.data.document import Document
+from tokenmill.data.document import SOURCE_KEY, Document
 from tokenmill.data.filters.consent import recorded_names
 from tokenmill.data.flat_tables.batches import CellTypes, RowBatch, restore_batches
 from tokenmill.data.flat_tables.conversions import list_conversions, list_losses
@@ -33,8 +33,8 @@ class Survey:
         keeps_rows: whether the job that writes Parquet must read the rows of a table with their layouts.
         table: the names and types of the columns.
         counts: a counter for each group. The groups are ``total``, ``converted``, ``losses``, ``opt_outs``,
-            ``licence`` and ``language``, and two that count by column: ``filled`` (non-null cells) and
-            ``text_cells`` (scalar cells from a CSV or Excel file).
+            ``licence``, ``language`` and ``source``, and two that count by column: ``filled`` (non-null
+            cells) and ``text_cells`` (scalar cells from a CSV or Excel file).
     """
 
     def __init__(self, *, keeps_columns: bool = False, keeps_rows: bool = False) -> None:
@@ -114,6 +114,8 @@ class Survey:
         self._count("licence", str(licence))
         if language := metadata.get("language"):
             self._count("language", str(language))
+        if document.source:
+            self._count("source", document.source)
 
     def merge(self, record: Mapping[str, Any]) -> None:
         """Merge another survey into this one, given the dictionary that its ``record`` returned.
@@ -140,6 +142,13 @@ class Survey:
             has_mixed_types = column.kind == "json"
             if has_mixed_types and num_text_cells == self.counts["filled"][key]:
                 column.value_type = "string"
+
+    def add_source_column(self) -> None:
+        """Add the documents' source as a column of their metadata, if there are several sources."""
+        sources = self.counts["source"]
+        if len(sources) > 1 and not self.keeps_columns:
+            self.table.add_column(SOURCE_KEY, ColumnSurvey(value_type="string"))
+            self.counts["filled"][SOURCE_KEY] = sources.total()
 
     def record(self) -> dict[str, Any]:
         """Return the survey as a JSON-serializable dictionary, which ``merge`` accepts."""

@@ -16,7 +16,7 @@ import zstandard
 
 from tokenmill import storage
 from tokenmill.base.extras import optional
-from tokenmill.data.document import ByteSink, Document, is_documents_file, read_frames, to_line
+from tokenmill.data.document import SOURCE_KEY, ByteSink, Document, is_documents_file, read_frames, to_line
 from tokenmill.data.inspect import search
 from tokenmill.data.removal_rules.frames import FrameLayout, cut_documents, read_frame_lines
 from tokenmill.data.removal_rules.rules import list_strings
@@ -89,6 +89,7 @@ def _build_document(row: Mapping[str, Any], position: int) -> Document | None:
     metadata |= stored_metadata if isinstance(stored_metadata, dict) else {"metadata": stored_metadata}
     if layout is not None:  # the layout lists column names, which the rules must not match
         del metadata[LAYOUT_KEY]
+    metadata.pop(SOURCE_KEY, None)  # the name of a source is not part of its documents
     document_id, url = ("" if row.get(key) is None else str(row[key]) for key in ("id", "url"))
     return Document(
         document_id,

@@ -209,6 +209,7 @@ def prompts_of(
             id=f"{seed.id}#{audience.name}-{prompt_format.name}",
             text=_fill(config.template, parts),
             url=seed.url,
+            source=seed.source,
             metadata={
                 "seed_id": seed.id,
                 "topic": topic,

@@ -5,6 +5,7 @@ from typing import Any
 
 from tokenmill.operations.funnel import list_content, remaining_shares
 from tokenmill.operations.report_sections.parts import segment
+from tokenmill.operations.sources import group_by_last_job, share_kept
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, join, scrolling_table, tag
 from tokenmill.run_folder.reporting.page import card, meter
@@ -12,7 +13,39 @@ from tokenmill.run_folder.reporting.page import card, meter
 
 def data_html(report: Mapping[str, Any]) -> Html:
     """Return the report's section with the document funnel. It is empty if the run has no documents."""
-    return card("From documents to results", _funnel(report["funnel"], report["jobs"]))
+    funnel = _funnel(report["funnel"], report["jobs"])
+    return card("From documents to results", join(funnel, _source_tables(report.get("sources", ()))))
+
+
+def _source_tables(rows: Sequence[Mapping[str, Any]]) -> Html:
+    """Render the documents, tokens and drop reasons of each source."""
+    groups = group_by_last_job(rows)
+    parts = []
+    for job, group in groups.items():
+        total_tokens = sum(row["tokens"] or 0 for row in group)
+        columns = ["source", "documents kept", *(["tokens"] if total_tokens else []), "dropped"]
+        lines = [_source_line(row, total_tokens) for row in group]
+        parts.append(tag("h3", "By source" if len(groups) == 1 else f"By source, after {job}"))
+        parts.append(scrolling_table(columns, lines, "funnel.blocks"))
+    return join(*parts)
+
+
+def _source_line(row: Mapping[str, Any], total_tokens: int) -> Html:
+    share = share_kept(row)
+    cells = [
+        tag("th", row["source"]),
+        tag(
+            "td",
+            tag("div.meter", segment("c0", share, 1), segment("bad", 1 - share, 1)),
+            tag("span", f"{row['documents']:,} of {row['documents_in']:,}, {units.percent(share, 1)}"),
+            data_label="documents kept",
+        ),
+    ]
+    if total_tokens:
+        text = f"{row['tokens']:,}, {units.percent(row['tokens'], total_tokens)} of all"
+        cells.append(tag("td", meter(row["tokens"], total_tokens, "c1", text), data_label="tokens"))
+    dropped = ", ".join(f"{reason} {count:,}" for reason, count in row["dropped"])
+    return tag("tr", *cells, tag("td.quiet", dropped))
 
 
 def _funnel(rows: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]]) -> Html:

@@ -548,6 +548,8 @@ class Piece:
     """The version that a recipe input's file had when the job was planned (see ``storage.open_input``)."""
     columns: str = ""
     """Extra columns that the recipe input adds to the file's rows, encoded by ``listing.file_columns``."""
+    source_name: str = field(default="", compare=False)
+    """The source of the file's documents, unless they record one. Empty for an output of the same run."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -248,6 +248,7 @@ def _piece(index: int, file: InputFile, start: int, end: int) -> Piece:
         num_bytes=file.num_bytes,
         version=file.version,
         columns=file.columns,
+        source_name=file.source_name,
     )
 
 
@@ -274,6 +275,7 @@ class Plan(Sequence[Shard]):
         self._files: Mapping[str, Sequence[Sequence[Any]]] = header["files"]
         self._versions: Mapping[str, Sequence[str]] = header.get("versions", {})
         self._columns: Mapping[str, Sequence[str]] = header.get("columns", {})
+        self._source_names: Mapping[str, Sequence[str]] = header.get("source_names", {})
         self._whole: dict[str, tuple[Piece, ...]] = {}
 
     def __len__(self) -> int:
@@ -315,7 +317,14 @@ class Plan(Sequence[Shard]):
         url, logical_name, num_bytes = self._files[name][index]
         version = self._versions[name][index] if name in self._versions else ""
         columns = self._columns[name][index] if name in self._columns else ""
-        return InputFile(url=url, name=logical_name, num_bytes=num_bytes, version=version, columns=columns)
+        return InputFile(
+            url=url,
+            name=logical_name,
+            num_bytes=num_bytes,
+            version=version,
+            columns=columns,
+            source_name=self._source_names[name][index] if name in self._source_names else "",
+        )
 
 
 def dump_plan(
@@ -325,13 +334,17 @@ def dump_plan(
     listing = {
         name: [[file.url, file.name, file.num_bytes] for file in listed] for name, listed in files.items()
     }
-    # Versions and extra columns are stored only for the inputs that have any.
+    # Versions, extra columns and source names are stored only for the inputs that have any.
     versions = {name: [file.version for file in listed] for name, listed in files.items()}
     versions = {name: listed for name, listed in versions.items() if any(listed)}
     columns = {name: [file.columns for file in listed] for name, listed in files.items()}
     columns = {name: listed for name, listed in columns.items() if any(listed)}
     if columns:
         header = {**header, "columns": columns}
+    source_names = {name: [file.source_name for file in listed] for name, listed in files.items()}
+    source_names = {name: listed for name, listed in source_names.items() if any(listed)}
+    if source_names:
+        header = {**header, "source_names": source_names}
     lines = [storage.dump_json({**header, "num_shards": len(shards), "files": listing, "versions": versions})]
     # A shard's line omits the inputs that the shard gets whole.
     for shard in shards:

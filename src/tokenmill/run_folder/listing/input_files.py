@@ -5,7 +5,7 @@ same when the input is moved.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +25,8 @@ class InputFile:
     """
     columns: str = ""
     """The column information that a recipe input adds to the file, as JSON (see ``file_columns``)."""
+    source_name: str = field(default="", compare=False)
+    """The source of the file's documents, unless they record one. A job's plan sets it (``source_names``)."""
 
 
 def short_names(urls: Sequence[str]) -> dict[str, str]:

@@ -10,10 +10,10 @@ from dataclasses import replace
 from pathlib import PurePosixPath
 
 from tokenmill.config.values import unknown
-from tokenmill.data.source_names import name_top
 from tokenmill.errors import InputError
 from tokenmill.executors.planning.estimate import EstimateRequest, InputOrigin
 from tokenmill.run_folder.jobs.job import Piece, Task
+from tokenmill.run_folder.source_names import is_job_shard, name_top
 
 
 def by_folder(task: Task, name: str) -> dict[str, tuple[Piece, ...]]:
@@ -79,7 +79,12 @@ def _divide(origin: InputOrigin, name: str) -> dict[str, InputOrigin]:
         return _group_files(origin, lambda file_name: _name_folder(file_name, name))
     # The shards do not exist yet. With ``by_source``, their folders will be the sources of the documents.
     documents_input = origin.option("documents_input", "documents")
-    documents_by_source = _group_files(origin.inputs.get(documents_input, InputOrigin()), name_top)
+    documents_origin = origin.inputs.get(documents_input, InputOrigin())
+    documents_by_source = _group_files(documents_origin, name_top)
+    # The documents of a job, and of a file that `--output` has written, record their own sources.
+    is_stored = documents_origin.job or any(map(is_job_shard, documents_origin.files()))
+    if is_stored or len(documents_origin.files()) == 1:
+        return {}
     return {
         source: replace(origin, inputs={**origin.inputs, documents_input: documents})
         for source, documents in documents_by_source.items()
