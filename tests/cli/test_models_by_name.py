@@ -336,6 +336,14 @@ def test_pinned_commit_without_a_cached_listing_is_used_when_the_hub_fails(run, 
     assert f"weights: hf://team/small@{commit}" in run("generate", f"team/small@{commit}")
 
 
+def test_one_failed_request_does_not_hide_the_weights_of_a_partly_cached_commit(run, hub, files):
+    commit = hub.commit("team/small", files)
+    huggingface_hub.hf_hub_download("team/small", "tokenizer.json", revision=commit)
+    replies = iter([Reply(503)])
+    hub.fault = lambda path, _: next(replies, None)
+    assert set(SHARDS) < {Path(file.url).name for file in storage.list_files(f"hf://team/small@{commit}")}
+
+
 def split_gguf(path, folder):
     """Return name -> content of the parts into which the package gguf splits a file."""
     gguf = pytest.importorskip("gguf")

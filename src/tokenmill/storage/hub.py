@@ -23,6 +23,7 @@ from fsspec.utils import glob_translate
 
 from tokenmill.errors import ErrorTag, InputError, MissingExtraError, NetworkError
 from tokenmill.storage import hub_cache
+from tokenmill.storage.model_files import WEIGHT_SUFFIXES
 from tokenmill.storage.names import FileInfo
 from tokenmill.storage.web import WebFile
 from tokenmill.storage.web_client import Access, Refusal, WebClient
@@ -196,8 +197,12 @@ class HubStore:
         sizes = hub_cache.read_snapshot_sizes(self._library, place.repository, place.revision)
         commit_url = replace(place, path="").url
         if sizes and commit_url not in self._client.cached_commits:
+            has_weights = any(path.endswith(WEIGHT_SUFFIXES) for path in sizes)
             try:
-                _quick_lookup(lambda store: store._ask_commit(place))
+                if has_weights or is_offline():
+                    _quick_lookup(lambda store: store._ask_commit(place))
+                else:  # retry, or one failed request would make the model seem to have no weights
+                    self._ask_commit(place)
             except (InputError, NetworkError) as error:
                 self._client.cached_commits[commit_url] = place.revision
                 note_cached_commit(place.repository, place.revision, error)

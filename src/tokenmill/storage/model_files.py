@@ -10,6 +10,8 @@ from typing import Any
 
 from tokenmill.errors import FormatError
 
+WEIGHT_SUFFIXES = (".safetensors", ".gguf", ".bin")
+"""Endings of weight files, in order of preference."""
 LAYOUTS = (
     ("model.safetensors.index.json", "model.safetensors"),
     ("pytorch_model.bin.index.json", "pytorch_model.bin"),
@@ -70,7 +72,7 @@ def choose_weights(names: Collection[str], read_index: Callable[[str], Mapping[s
         if single in names:
             return [single]
     # Without a standard layout, the folder holds an adapter, a checkpoint or GGUF files.
-    for suffix in (".safetensors", ".gguf", ".bin"):
+    for suffix in WEIGHT_SUFFIXES:
         if found := sorted(name for name in names if name.endswith(suffix)):
             has_several_models = suffix == ".gguf" and len(set(map(whole_name, found))) > 1
             return [] if has_several_models else found
