@@ -129,11 +129,12 @@ def test_invalid_data_set_config_or_split_is_rejected_with_a_fix(tmp_path, names
         list_input(f"{write_files(tmp_path, names)}{path}")
 
 
-def test_small_json_file_in_a_split_of_another_format_is_refused_if_it_has_rows(tmp_path):
+@pytest.mark.parametrize("rows", ['[{"text": "more"}]', '{"text":{"0":"more"}}'])
+def test_small_json_file_in_a_split_of_another_format_is_refused_if_it_has_rows(tmp_path, rows):
     write_files(tmp_path, "train/a.csv train/b.csv")
-    (tmp_path / "train/c.json").write_text('{"rows": 2}')
+    (tmp_path / "train/c.json").write_text('{"labels": {"0": 1, "1": 1}}')
     assert list_paths(tmp_path, "#split=train") == ["train/a.csv", "train/b.csv"]
-    (tmp_path / "train/c.json").write_text('[{"text": "more"}]')
+    (tmp_path / "train/c.json").write_text(rows)
     with pytest.raises(InputError, match="several formats"):
         list_input(f"{tmp_path}#split=train")
 

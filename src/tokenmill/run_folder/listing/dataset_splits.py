@@ -49,8 +49,8 @@ _MAX_OTHER_SHARE = 0.01
 """Tables of another format may have this share of a split's bytes, since they may only describe it."""
 _MAX_DESCRIPTION_BYTES = 100_000
 """A text or a JSON object up to this size, such as ``stats.json``, may describe the other files."""
-_JSON_ROWS = re.compile(rb"\A\s*\[|\}\r?\n\{")
-"""Matches a JSON array, or JSON lines."""
+_JSON_ROWS = re.compile(rb'\A\s*\[|\}\r?\n\{|\A\{"[^"]*":\{"\d+":')
+"""Matches a JSON array, JSON lines, or a table as pandas writes it by default: ``{"text":{"0":…``."""
 _DATASET_DICT = "dataset_dict.json"
 _log = logging.getLogger("tokenmill.driver")
 
@@ -282,7 +282,7 @@ def _check_other_formats(files: Mapping[str, FileInfo], selected: Sequence[str],
     other_bytes = sum(files[path].num_bytes for path in other_tables)
     if other_bytes > _MAX_OTHER_SHARE * sum(files[path].num_bytes for path in selected):
         raise InputError(
-            "a split has tables in several formats, and only one format would be read",
+            "a split has files in several formats, and only one format would be read",
             where=where,
             got=f"{join_file_names(other_tables)} next to {join_file_names(selected)}",
             fix="name the wanted files as inputs, for example 'FOLDER/train/*.csv' 'FOLDER/train/*.jsonl'",
