@@ -301,7 +301,7 @@ def test_training_fails_if_too_many_prompts_have_no_reward(small, tmp_path, monk
         trained("rloo", small, tmp_path, rewards=[VOWELS], max_unscored_share=0.01)
 
 
-def test_comparison_fails_if_too_many_prompts_have_no_reward():
+def test_check_of_unscored_prompts_fails_above_the_allowed_share():
     check_unscored(20, 200, 0.1, where="model ppo")
     with pytest.raises(TrainingError, match="21 of 200"):
         check_unscored(21, 200, 0.1, where="model ppo")

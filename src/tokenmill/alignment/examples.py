@@ -332,7 +332,7 @@ class Examples:
             * each of ``PROMPT_SETTINGS`` that all training rows share.
             * ``has_eval_data``: set if validation rows were given.
             * ``num_copied``: the number of validation examples with a near-copy among the training rows.
-            * ``num_repeated``: the number of these whose very question is among the training rows.
+            * ``num_repeated``: the number of these whose exact question is among the training rows.
             * ``columns``: as in ``Tuning``.
             * each of ``_RECORDED_OPTIONS`` that is set.
     """

@@ -34,7 +34,7 @@ from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.continued import describe_new_mtp
 from tokenmill.models.mtp_start import with_mtp_depth
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.whole.rounded_buffers import check_stored_buffers
+from tokenmill.models.whole.rounded_buffers import TRAINING_REMEDY, check_stored_buffers
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import choose_dtype, dtype_name, log_device
 from tokenmill.parallel.gpu_check import choose_task_device
@@ -277,8 +277,7 @@ def _check_buffers(task: Task) -> None:
     """Refuse to begin in bfloat16 if that would round a buffer of a custom model."""
     pieces = task.inputs("checkpoint")
     if pieces and not (read_own_state(task) or open_resumed(task)):
-        remedy = "to accept the rounding: --set jobs.JOB.config.dtype=bfloat16"
-        check_stored_buffers(tensor_files.open_pieces(pieces).state, remedy)
+        check_stored_buffers(tensor_files.open_pieces(pieces).state, TRAINING_REMEDY)
 
 
 def load_dated_tokenizer(task: Task, *, is_lazy: bool = False) -> Tokenizer:

@@ -47,8 +47,10 @@ class OpenedFiles:
         """Ignore the events of a block, such as one that computes checksums."""
         was_active = self._is_active
         self._is_active = False
-        yield
-        self._is_active = was_active
+        try:
+            yield
+        finally:
+            self._is_active = was_active
 
     def _note_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":

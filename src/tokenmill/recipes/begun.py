@@ -201,7 +201,10 @@ def _without_constant_decay(value: Any) -> Any:
 
 
 def _has_applied_decay(node: Node) -> bool:
-    """Return whether a job's newest readable checkpoint is from a training that never withheld the decay."""
+    """Return whether a job has always applied its weight decay, according to its newest readable checkpoint.
+
+    A checkpoint with ``DEFAULTS_KEY`` comes from a training that may have left out a default decay.
+    """
     from tokenmill.training.optimization.optimizer_config import DEFAULTS_KEY  # deferred: few runs get here
 
     state = _read_last_state(node)

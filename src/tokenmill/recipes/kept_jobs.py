@@ -40,7 +40,7 @@ from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_earlier_runs
 
 _COMMAND_KEYS = ("release", "stop_at_step", "branched_from")
-"""The fields of a job that each command sets anew."""
+"""The fields of a job that each command sets again."""
 _DERIVING_SECTIONS = ("language", "benchmarks", "budget", "new_tokens")
 """The keys of a recipe from which the passes derive options of jobs."""
 _log = logging.getLogger("tokenmill.driver")

@@ -5,6 +5,7 @@ Every row is answered once, its answer does not depend on the other rows, and a 
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from tokenmill.inference.batch import job as batch
 from tokenmill.inference.batch.config import BatchConfig
 from tokenmill.inference.batch.rows import BatchRequest, read_rows, reject_incomplete, result_line
 from tokenmill.inference.batch.server import ServerConfig
+from tokenmill.inference.batch.shard import _Tally
 from tokenmill.inference.configs import EndpointConfig, EngineConfig
 from tokenmill.inference.generation.batching import Batcher
 from tokenmill.inference.generation.sampling import SamplingConfig
@@ -346,3 +348,11 @@ def test_chat_answer_that_the_default_limit_cuts_off_is_a_failure(api, options, 
     request = BatchRequest(row=0, name="r", api=api, body=body)
     config = BatchConfig(**options).pin_defaults(options, ())
     assert reject_incomplete(answer, request, config).get("reason") == reason
+
+
+def test_generated_corpus_fails_only_if_over_half_of_its_texts_are_cut_off(task_of: MakeTask) -> None:
+    tally = _Tally(num_rows=10, failures=Counter(cut_off=5), examples={"cut_off": "r0"})
+    tally.check(task_of([]), is_corpus=True)
+    tally.failures["cut_off"] += 1
+    with pytest.raises(InputError, match="6 cut_off"):
+        tally.check(task_of([]), is_corpus=True)

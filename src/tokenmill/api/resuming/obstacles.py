@@ -22,10 +22,10 @@ from tokenmill.training.samples.positions import describe_new_order
 _SAMPLE_BYTES = 1 << 16
 
 
-def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
+def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, keeps_old: bool) -> str:
     """Return the reason why a job cannot continue from one of its checkpoints, or an empty string.
 
-    With ``trusts_sizes``, the user states that token shards of the earlier sizes were only moved, and accepts
+    With ``keeps_old``, the user states that token shards of the earlier sizes were only moved, and accepts
     that text is read again in another order.
     """
     earlier = saved.folder.job
@@ -41,14 +41,14 @@ def find_obstacle(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes:
     if forbidden_changes:
         listed = ", ".join(forbidden_changes)
         return f"{listed}, and its model, its optimizer or the order of its data depends on that"
-    if name := _find_changed_input(recipe, node, saved, trusts_sizes=trusts_sizes):
-        if not _find_changed_input(recipe, node, saved, trusts_sizes=True):
+    if name := _find_changed_input(recipe, node, saved, keeps_old=keeps_old):
+        if not _find_changed_input(recipe, node, saved, keeps_old=True):
             return f"its input {name} names other files (if they were only moved, add --keep-old-inputs)"
         return f"its input {name} has changed"
     num_steps = predict_num_steps(node.job, saved)
     if num_steps is not None and num_steps < saved.step:
         return f"it would have only {num_steps:,} steps, but the checkpoint is of step {saved.step:,}"
-    return "" if trusts_sizes else _describe_new_order(node, saved)
+    return "" if keeps_old else _describe_new_order(node, saved)
 
 
 def _describe_new_order(node: Node, saved: SavedStep) -> str:
@@ -64,7 +64,7 @@ def _describe_new_order(node: Node, saved: SavedStep) -> str:
     return f"{new_order} (to accept that, add --keep-old-inputs)" if new_order else ""
 
 
-def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_sizes: bool) -> str:
+def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep, *, keeps_old: bool) -> str:
     """Return the name of a changed input that determines the model or the data, or an empty string.
 
     Held-out text, a reward model or an additional source of a mixture may change at any step.
@@ -91,7 +91,7 @@ def _find_changed_input(recipe: Recipe, node: Node, saved: SavedStep, *, trusts_
         if name == "examples":
             is_same_data = _is_scored_again(before, now, recipe)
         else:
-            is_same_data = _is_moved(earlier, name, now, trusts_sizes=trusts_sizes)
+            is_same_data = _is_moved(earlier, name, now, keeps_old=keeps_old)
         if not is_same_data:
             return name
     return ""
@@ -109,7 +109,7 @@ def _is_scored_again(before: Source, now: Source, recipe: Recipe) -> bool:
     return new_scorer.sources.get("examples") == old_scorer.sources.get("examples")
 
 
-def _is_moved(earlier: JobFolder, name: str, now: Source, *, trusts_sizes: bool) -> bool:
+def _is_moved(earlier: JobFolder, name: str, now: Source, *, keeps_old: bool) -> bool:
     """Return whether the token shards at a new path are those that the job has read."""
     try:
         files = input_files(now, name)
@@ -118,7 +118,7 @@ def _is_moved(earlier: JobFolder, name: str, now: Source, *, trusts_sizes: bool)
     planned = earlier.list_planned_pieces(name)
     if [file.num_bytes for file in files] != [piece.num_bytes for piece in planned]:
         return False
-    return trusts_sizes or all(map(_is_same_file, planned, files))
+    return keeps_old or all(map(_is_same_file, planned, files))
 
 
 def _is_same_file(planned: Piece, file: InputFile) -> bool:

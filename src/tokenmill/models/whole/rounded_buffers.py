@@ -13,6 +13,8 @@ from tokenmill.models.whole.tensors import list_places
 from tokenmill.parallel.layout import Layout
 from tokenmill.run_folder.files.checkpoint_index import State
 
+TRAINING_REMEDY = "to accept the rounding: --set jobs.JOB.config.dtype=bfloat16"
+
 
 def check_stored_buffers(state: State, remedy: str) -> None:
     """Run ``check_rounded_buffers`` on a checkpoint, unless it was trained with the rounded buffers."""

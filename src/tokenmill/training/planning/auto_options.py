@@ -9,7 +9,7 @@ from dataclasses import replace
 from tokenmill.config.values import build
 from tokenmill.models.checkpoint import tensor_files
 from tokenmill.models.transformer_config import TransformerConfig
-from tokenmill.models.whole.rounded_buffers import check_rounded_buffers
+from tokenmill.models.whole.rounded_buffers import TRAINING_REMEDY, check_rounded_buffers
 from tokenmill.parallel.collectives import World, gather_objects
 from tokenmill.parallel.devices import DTYPES, choose_dtype, dtype_name, log_device
 from tokenmill.run_folder.jobs.hardware import Hardware
@@ -69,8 +69,7 @@ def choose_options(
         local_choice = dtype_name(choose_dtype(config.dtype, world.device))
     dtype, is_new_choice = gather_objects((local_choice, not earlier_dtype), world.everyone)[0]
     if config.dtype == "auto" and dtype == "bfloat16" and is_new_choice:
-        remedy = "to accept the rounding: --set jobs.JOB.config.dtype=bfloat16"
-        check_rounded_buffers(build(TransformerConfig, identity.model, "model"), remedy)
+        check_rounded_buffers(build(TransformerConfig, identity.model, "model"), TRAINING_REMEDY)
     config = replace(config, dtype=dtype)
     log_device(task.log, world.device, DTYPES[config.dtype], plain=config.plain)
 
