@@ -307,6 +307,7 @@ def test_recipe_options_target_existing_keys_and_every_standard_option_is_used()
     for recipe in recipes.list_recipes():
         outline = RecipeOutline(read_values(recipe))
         fitting = {name for name, option in STANDARD_OPTIONS.items() if outline.find_targets(option)}
+        fitting.add("filter")  # this flag adds its own job
         used |= fitting
         for name, own in read_options(outline.values).items():
             if own:

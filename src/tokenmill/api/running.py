@@ -24,6 +24,7 @@ from tokenmill.api.driving import RunMode, load_run, start_run
 from tokenmill.api.flags import resolve_flags
 from tokenmill.api.notifications import NotifyOptions
 from tokenmill.api.objects.edits import follow_object_edits
+from tokenmill.api.objects.filters import store_main_filters
 from tokenmill.api.objects.recipe_keywords import store_keywords, store_overrides
 from tokenmill.api.objects.store import open_store
 from tokenmill.api.options import output_of_function
@@ -116,10 +117,10 @@ def run(
         quiet: show neither progress nor results.
         options: the flags of the command and of its recipe, such as ``lr=1e-4, site="mine", gpus=8``. An
             input such as ``data`` may be a DataFrame, a ``Dataset``, an Arrow table or a list of dicts.
-            ``model`` may be a transformers or PEFT model, and ``reward`` a function. The run stores such
-            objects. With ``executor="dry-run"``, nothing runs, and the result is that of ``plan``.
-            With ``smoke_test=True``, a tiny form of the recipe runs in a scratch folder, and the result is
-            the plan of the real run.
+            ``model`` may be a transformers or PEFT model, and ``reward`` or ``filter`` a function. The run
+            stores such objects. With ``executor="dry-run"``, nothing runs, and the result is that of
+            ``plan``. With ``smoke_test=True``, a tiny form of the recipe runs in a scratch folder, and the
+            result is the plan of the real run.
 
     Raises:
         ConfigError: the recipe, an override or an option is invalid.
@@ -146,6 +147,8 @@ def run(
         all_overrides = _resolve_keywords(
             name, options, RunKeywords, placement, _with_sweep(overrides, sweep), recipe_owned_flags
         )
+        if placement.executor != "local":
+            all_overrides += store_main_filters(name, all_overrides, store)
         is_filled = has_filled_ranks(_read_recipe_flags(options, RunKeywords))
         recipe_run = load_run(
             name, folder, all_overrides, mode, output, is_filled=is_filled, placement=placement
@@ -186,6 +189,8 @@ def plan(
         all_overrides = _resolve_keywords(
             name, options, PlanKeywords, placement, _with_sweep(overrides, sweep), recipe_owned_flags
         )
+        if placement.executor != "local":
+            all_overrides += store_main_filters(name, all_overrides, store)
         loaded = load_for_plan(name, folder, all_overrides, hardware, output, placement=placement)
         _refuse_main_module(loaded, placement)
         return show_plan(output, loaded, folder, make_executor(placement, only_look=True), hardware)

@@ -165,7 +165,7 @@ def is_on_path(module: str, file: str) -> bool:
     return spec is not None and os.path.realpath(spec.origin or "") == os.path.realpath(file)
 
 
-def import_custom(name: str, what: str, where: str, *, is_block: bool = True) -> Any:
+def import_custom(name: str, what: str, where: str, *, is_block: bool = True, method: str = "") -> Any:
     """Import a custom function or class by dotted name.
 
     Args:
@@ -174,6 +174,7 @@ def import_custom(name: str, what: str, where: str, *, is_block: bool = True) ->
         where: the location in the recipe, for messages.
         is_block: whether the code is used as a pipeline block. A function can serve as a block too, so the
             error for a function in place of a class suggests a ``lambda`` block.
+        method: if given, any class or object that has this method is accepted too.
 
     Raises:
         ConfigError: the module is not found, fails to import, or lacks the name.
@@ -208,7 +209,7 @@ def import_custom(name: str, what: str, where: str, *, is_block: bool = True) ->
         has_right_type = inspect.isclass(value)
     else:
         has_right_type = callable(value) and not inspect.isclass(value)
-    if has_right_type:
+    if has_right_type or callable(getattr(value, method, None)):
         return value
     # The name is missing or has the wrong type. List what the module does define, and suggest a fix.
     is_wanted = inspect.isclass if what == "class" else inspect.isfunction

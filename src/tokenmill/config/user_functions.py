@@ -1,4 +1,4 @@
-"""Locate and import the user's functions that are given to ``--reward`` and ``--judge``.
+"""Locate and import the user's functions that are given to ``--reward``, ``--judge`` and ``--filter``.
 
     mine.score, mine:score ─┐
     lib/mine.py:score ──────┴─ locate_function ─▶ {function: mine.score, folder: /…/lib} ─▶ load_function
@@ -77,10 +77,11 @@ def locate_function(text: str, option: str) -> dict[str, str]:
     return {"function": f"{module}.{function}", "folder": folder}
 
 
-def load_function(function: str, folder: str = "") -> Callable[..., Any]:
+def load_function(function: str, folder: str = "", *, method: str = "") -> Callable[..., Any]:
     """Import the function from a config that ``locate_function`` returned.
 
-    The folder is added to ``sys.path``, so later imports find the module too.
+    The folder is added to ``sys.path``, so later imports find the module too. With ``method``, the name may
+    also be that of a class or an object with this method.
 
     Raises:
         ConfigError: the module is not found, fails to import, or lacks the function.
@@ -89,7 +90,7 @@ def load_function(function: str, folder: str = "") -> Callable[..., Any]:
         folder = _download_module(folder, function.rpartition(".")[0])
     if folder:
         add_module_folder(folder)
-    loaded: Callable[..., Any] = import_custom(function, "function", "function")
+    loaded: Callable[..., Any] = import_custom(function, "function", "function", method=method)
     return loaded
 
 

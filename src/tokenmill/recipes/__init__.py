@@ -34,6 +34,7 @@ The passes that add or complete jobs::
     corpus/            applies the option ``language`` and the input ``earlier``
     run_documents      replaces a run folder with the final documents of that run
     budget/            expands the section ``budget``
+    custom_filter      adds the job of ``--filter``, and finds the files of filters beside the recipe
     optional_jobs      leaves out the jobs whose condition ``when`` does not hold
     external_models    adds import jobs for models and encoders that tokenmill did not train
     merges             provides the tokenizer of a merged model

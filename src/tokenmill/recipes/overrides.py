@@ -1,8 +1,8 @@
 """Apply a recipe's overrides (``--set KEY=VALUE``), and report those that may be mistakes.
 
-``recipes.loading`` and the passes call this module. An override may not create a job or an input (except the
-checkpoint to resume from), so a typo is an error. An override that a later one replaces gets a note. An
-override of a job that a pass has yet to add stays *pending* until that job exists.
+``recipes.loading`` and the passes call this module. An override may not create a job or an input (except
+``custom_filter`` and the checkpoint to resume from), so a typo is an error. An override that a later one
+replaces gets a note. An override of a job that a pass has yet to add stays *pending* until that job exists.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +15,7 @@ from tokenmill.config.differences import flatten
 from tokenmill.config.values import unknown
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.custom_filter import add_filter_job
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.listed_inputs import may_be_added_for_list
 from tokenmill.recipes.references import resolve_job_references
@@ -60,6 +61,7 @@ def apply_overrides(
         ConfigError: an override is malformed, or names a section, a job or an input that the recipe lacks.
     """
     parsed = parse_overrides(overrides)
+    values = add_filter_job(values, parsed)
     pending = tuple(override for override in parsed if _may_name_added_job(override.path, values.mapping))
     ready = [override for override in parsed if override not in pending]
     _check_overrides(values.mapping, ready)

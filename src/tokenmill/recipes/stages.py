@@ -27,6 +27,7 @@ from tokenmill.recipes.continued import (
     move_partial_models,
     share_prompts_with_step_0,
 )
+from tokenmill.recipes.custom_filter import connect_filter_job, find_files_beside_recipe
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
@@ -158,6 +159,7 @@ RESOLVE_INPUTS = LoadingStage(
         # Turn what the user typed into paths.
         use_newest_samples,
         expand_paths,
+        find_files_beside_recipe,
         # The tokenizer of an earlier run may turn optional jobs on, so it is found before they are chosen.
         _use_earlier_tokenizer,
         # Asking for a job's role imports its entry, so the jobs that do not run are dropped first.
@@ -170,7 +172,7 @@ RESOLVE_INPUTS = LoadingStage(
 )
 
 # This stage comes early, so that the later stages treat the added jobs like the jobs of the file.
-EXPAND_SECTIONS = LoadingStage("expand sections", (_add_benchmark_jobs, add_sampler_jobs))
+EXPAND_SECTIONS = LoadingStage("expand sections", (connect_filter_job, _add_benchmark_jobs, add_sampler_jobs))
 
 # Overrides of the file's own jobs were applied when the file was read. This stage applies those that name a
 # job that has been added since. Only the overrides of the robots.txt jobs wait longer, for `add_robots_jobs`.

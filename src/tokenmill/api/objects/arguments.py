@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from tokenmill.api.arguments import path_text
-from tokenmill.api.objects.functions import is_function, save_function
+from tokenmill.api.objects.functions import is_filter, is_function, save_function
 from tokenmill.api.objects.models import is_model, is_tokenizer, save_model, save_tokenizer
 from tokenmill.api.objects.store import TEMPORARY_PREFIX, ObjectStore
 from tokenmill.api.objects.tables import (
@@ -126,7 +126,7 @@ def store_tasks(value: Any, store: ObjectStore) -> list[str]:
 
 
 def store_functions(value: Any, keyword: str, store: ObjectStore) -> Any:
-    """Store a reward or judge function, or a list of them, and return the names by which jobs load them."""
+    """Store a reward, judge or filter, or a list of them, and return the names by which jobs load them."""
     if not isinstance(value, list | tuple):
         return _store_function(value, keyword, keyword, store)
     return [
@@ -137,8 +137,9 @@ def store_functions(value: Any, keyword: str, store: ObjectStore) -> Any:
 def _store_function(value: Any, keyword: str, fallback_name: str, store: ObjectStore) -> Any:
     if is_text(value):
         return value
-    if is_function(value) and not is_model(value):
-        if keyword == "reward":
+    is_accepted = is_filter(value) if keyword == "filter" else is_function(value)
+    if is_accepted and not is_model(value):
+        if keyword != "judge":
             _refuse_comma(store, keyword)
         return save_function(value, keyword, fallback_name, store)
     raise _refuse(value, keyword, "a function, or its name such as mine.py:score")

@@ -1,4 +1,4 @@
-"""Store a reward or judge function as a generated Python module in the run folder.
+"""Store a reward, a judge or a filter as a generated Python module in the run folder.
 
 ``config.user_functions`` then loads that module like a user's own file. The module contains the function's
 pickle. Its name includes a digest of the function, which is computed in the way that ``tokenmill.map`` uses.
@@ -43,6 +43,11 @@ _sys.path += [_folder for _folder in {folders!r} if _folder not in _sys.path]
 def is_function(value: object) -> bool:
     """Return whether a value can be a reward or a judge."""
     return callable(value) and not inspect.isclass(value)
+
+
+def is_filter(value: object) -> bool:
+    """Return whether a value is a function, or a class or an object with the method ``judge``."""
+    return is_function(value) or callable(getattr(value, "judge", None))
 
 
 def name_function(function: object) -> str:

@@ -1,7 +1,7 @@
 """Store the Python objects among the keywords and overrides of ``tokenmill.run`` and ``plan``.
 
 ``api.running`` calls this module. The recipe's inputs determine which keywords may be tables or models.
-``tasks``, ``eval_data``, ``reward`` and ``judge`` take objects too.
+``tasks``, ``eval_data``, ``reward``, ``judge`` and ``filter`` take objects too.
 """
 
 from collections.abc import Mapping
@@ -15,6 +15,8 @@ from tokenmill.api.objects.arguments import (
     store_input,
     store_tasks,
 )
+from tokenmill.api.objects.filters import store_block_filters
+from tokenmill.api.objects.functions import is_filter
 from tokenmill.api.objects.models import is_model, is_tokenizer
 from tokenmill.api.objects.store import ObjectStore
 from tokenmill.config.yaml_values import load_yaml
@@ -55,13 +57,16 @@ def store_keywords(recipe: str, options: Mapping[str, Any], store: ObjectStore) 
             )
         elif flag == "tasks":
             stored[name] = store_tasks(options[name], store)
-        elif flag in ("reward", "judge"):
+        elif flag in ("reward", "judge") or (flag == "filter" and _has_filter(options[name])):
             stored[name] = store_functions(options[name], keyword, store)
     return stored
 
 
 def store_overrides(overrides: Any, store: ObjectStore) -> Any:
-    """Return overrides with paths in place of the objects under keys such as ``inputs.documents``."""
+    """Return overrides with paths in place of the objects under keys such as ``inputs.documents``.
+
+    Filters among the blocks of a job are stored too.
+    """
     if not isinstance(overrides, Mapping):
         return overrides
     stored = dict(overrides)
@@ -71,7 +76,14 @@ def store_overrides(overrides: Any, store: ObjectStore) -> Any:
         is_collection = hasattr(value, "__next__") or isinstance(value, set | frozenset)
         if section == "inputs" and name and not (is_collection or _is_plain(value)):
             stored[key] = store_input(value, name, store, input_name=name)
+        elif section != "inputs":
+            stored[key] = store_block_filters(value, str(key).removesuffix("+").split("."), store)
     return stored
+
+
+def _has_filter(value: object) -> bool:
+    """Return whether a keyword has a filter. Other values may be for a job's own option ``filter``."""
+    return any(map(is_filter, value if isinstance(value, list | tuple) else [value]))
 
 
 def _is_plain(value: object) -> bool:

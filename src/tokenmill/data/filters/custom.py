@@ -24,7 +24,13 @@ from tokenmill.config.values import ByName, Place, nearest
 from tokenmill.data.document import Document
 from tokenmill.data.filters.base import Block, Filter
 from tokenmill.data.filters.cell_rewriting import Rewrite
-from tokenmill.data.filters.custom_code import call_judge, check_takes_one, locate, read_rewrite_unit
+from tokenmill.data.filters.custom_code import (
+    call_judge,
+    check_takes_one,
+    convert_numpy_values,
+    locate,
+    read_rewrite_unit,
+)
 from tokenmill.errors import ConfigError, TokenmillError
 
 _EXAMPLE = "mine.rules.Short"
@@ -195,6 +201,7 @@ class CustomTransform(Block):
             for document in result:
                 if not isinstance(document, Document):
                     raise self._no_document(document)
+                convert_numpy_values(document)
                 yield document
         except (TokenmillError, MemoryError):
             raise

@@ -3,12 +3,14 @@
 The blocks in ``call`` and ``custom`` share this code.
 """
 
+import contextlib
 import inspect
 import re
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+import orjson
 
 from tokenmill.config.custom import blame
 from tokenmill.data.document import Document
@@ -58,6 +60,7 @@ def call_judge(judge: Callable[[Document], Any], name: str, document: Document) 
         raise
     except Exception as error:
         raise locate(error, name, document) from error
+    convert_numpy_values(document)
     match verdict:
         case None:
             return None
@@ -75,6 +78,38 @@ def call_judge(judge: Callable[[Document], Any], name: str, document: Document) 
         )
     check_reason(verdict, name)
     return verdict
+
+
+def convert_numpy_values(document: Document) -> None:
+    """Replace the NumPy values that custom code has left in a document's metadata with Python's own.
+
+    Later blocks, such as ``where``, then see the same values as a later job that reads the written document.
+    """
+    metadata = document.metadata
+    if _is_json(metadata) or not isinstance(metadata, dict):
+        return
+    for key, value in metadata.items():
+        if not _is_json(value):
+            with contextlib.suppress(orjson.JSONEncodeError):  # the writer reports any other wrong value
+                data = orjson.dumps(value, default=_convert_rare_value, option=orjson.OPT_SERIALIZE_NUMPY)
+                metadata[key] = orjson.loads(data)
+
+
+def _is_json(value: object) -> bool:
+    try:
+        orjson.dumps(value)
+    except orjson.JSONEncodeError:
+        return False
+    return True
+
+
+def _convert_rare_value(value: object) -> object:
+    """Convert a NumPy value that orjson cannot write itself, such as an array with gaps in its memory."""
+    if isinstance(value, np.floating):
+        return float(value)
+    if isinstance(value, np.ndarray | np.generic):
+        return value.tolist()
+    raise TypeError(type(value).__name__)
 
 
 def locate(error: Exception, name: str, document: Document | None) -> TokenmillError:

@@ -1,4 +1,4 @@
-"""Parse flag values that list several inputs or rewards, with commas and weights as in other tools."""
+"""Parse flag values that list several inputs or functions, with commas and weights as in other tools."""
 
 import json
 import os
@@ -64,6 +64,11 @@ def _find_unused_path(stem: str, suffix: str) -> str:
         number += 1
         path = f"{stem}-{number}{suffix}"
     return path
+
+
+def list_filter_blocks(flag: TypedFlag) -> list[dict[str, str]]:
+    """Return a block ``lambda`` for each function of ``--filter``."""
+    return [{"kind": "lambda", **locate_function(item, flag.option)} for item in flag.read_items()]
 
 
 def format_rewards(flag: TypedFlag, weights: TypedFlag | None) -> TypedFlag:

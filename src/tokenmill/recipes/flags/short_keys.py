@@ -25,6 +25,7 @@ from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.benchmarks_config import BenchmarksConfig
 from tokenmill.recipes.budget.config import BudgetConfig
+from tokenmill.recipes.custom_filter import add_filter_job
 from tokenmill.recipes.extended_jobs import complete_extended_jobs
 from tokenmill.recipes.flags.key_listing import OptionKey, find_job_keys, find_keys
 from tokenmill.recipes.flags.language_option import refuse_missing_language_option
@@ -72,8 +73,9 @@ def preview_overrides(values: yaml_values.Values, overrides: Sequence[str]) -> y
     The loader reports the errors later. Overrides of inputs, of a sweep and its members, and of jobs that the
     loader adds are skipped.
     """
-    values = complete_extended_jobs(values)
-    for override in parse_overrides(overrides):
+    parsed = parse_overrides(overrides)
+    values = add_filter_job(complete_extended_jobs(values), parsed)
+    for override in parsed:
         section, *rest = override.path
         is_added_job = section == "jobs" and rest and rest[0] not in read_mapping(values.mapping, "jobs")
         if section in values.mapping and section not in ("inputs", "sweep") and not is_added_job:

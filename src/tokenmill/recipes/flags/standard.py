@@ -93,7 +93,11 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
         "", "Selective recomputation.", "training:parallel.recompute", on="selective", off="none"
     ),
     "use-distributed-optimizer": StandardOption(
-        "", "Shard the optimizer's state (ZeRO-1).", "training:parallel.sharding", on="auto", off="none"
+        "",
+        "Shard the optimizer's state (ZeRO-1), and more if the model does not fit otherwise.",
+        "training:parallel.sharding",
+        on="auto",
+        off="none",
     ),
     "epsilon": StandardOption("RANGE", "Clipping range of the policy ratio.", "training:clip", "cliprange"),
     "epsilon-high": StandardOption(
@@ -320,6 +324,9 @@ STANDARD_OPTIONS: Mapping[str, StandardOption] = {
     ),
     "reward-weights": StandardOption(
         "WEIGHTS", "One weight for each function of --reward, such as 1.0,0.2.", "training:rewards"
+    ),
+    "filter": StandardOption(
+        "FILE.py:NAME", "Your functions that keep or drop each document, before deduplication."
     ),
     "output-format": StandardOption(
         "NAME",

@@ -18,6 +18,7 @@ from tokenmill.config import yaml_values
 from tokenmill.config.typos import correct_typo
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.custom_filter import FILTER_BLOCKS
 from tokenmill.recipes.flags.built_in import describe_built_in
 from tokenmill.recipes.flags.computed import (
     PER_DEVICE,
@@ -31,7 +32,7 @@ from tokenmill.recipes.flags.declared import RecipeOption, list_flags, name_inpu
 from tokenmill.recipes.flags.key_listing import OptionKey
 from tokenmill.recipes.flags.key_schema import Schema
 from tokenmill.recipes.flags.key_walking import list_members
-from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, split_paths
+from tokenmill.recipes.flags.lists import describe_mixing, format_rewards, list_filter_blocks, split_paths
 from tokenmill.recipes.flags.outline import RecipeOutline, read_mapping
 from tokenmill.recipes.flags.resources import (
     NodeFacts,
@@ -397,7 +398,9 @@ class _Translator:
             )
 
     def _translate_other(self, name: str, flag: TypedFlag, jobs: Sequence[str]) -> list[Override]:
-        """Translate a flag that asks for built-in behaviour, or that matches the last part of a key."""
+        """Translate a flag that adds a job, asks for built-in behaviour, or matches the end of a key."""
+        if name == "filter" and not _has_config_key(self.outline, name):
+            return [Override.from_value(".".join(FILTER_BLOCKS), list_filter_blocks(flag))]
         if built_in_note := describe_built_in(self.outline, name, flag):
             self.note(built_in_note)
             return []
