@@ -401,7 +401,7 @@ def _follow_changes(run: RecipeRun, mode: RunMode, placement: PlacementOptions) 
         is_recorded=run.is_recorded,
         is_filled=run.is_filled,
         options=BranchOptions(
-            is_dry_run=mode.dry_run, may_restart=mode.use_new_inputs, trusts_sizes=mode.keep_old_inputs
+            is_dry_run=mode.dry_run, may_restart=mode.use_new_inputs, keeps_old=mode.keep_old_inputs
         ),
     )
     has_asked = options.is_resume and is_at_terminal()  # ``continue_trainings`` has then asked the user

@@ -360,7 +360,7 @@ class _TokenShards:
         chosen = choose_heldout(
             encoded_batches, config.heldout_share, config.min_heldout_documents, num_shards=num_shards
         )
-        # Only a small corpus has one shard.
+        # With several shards, the corpus is too large for one document to dominate it.
         if config.repositories and num_shards == 1 and not config.min_heldout_documents:
             return train_on_large_documents(chosen, config.heldout_share)
         return chosen

@@ -11,7 +11,7 @@ class BranchOptions:
     """Whether to ask no question, and to protect no checkpoint from deletion."""
     may_restart: bool = False
     """Whether a job that cannot continue starts over without a question (``--use-new-inputs``)."""
-    trusts_sizes: bool = False
+    keeps_old: bool = False
     """Whether token shards of the earlier sizes at a new path count as moved (``--keep-old-inputs``).
 
     The flag also accepts a new order of the text, in which some of it is read again.

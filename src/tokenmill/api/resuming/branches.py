@@ -271,7 +271,7 @@ class _Brancher:
         return recipe
 
     def _find_obstacle(self, saved: SavedStep) -> str:
-        return find_obstacle(self._recipe, self._node, saved, keeps_old=self._options.trusts_sizes)
+        return find_obstacle(self._recipe, self._node, saved, keeps_old=self._options.keeps_old)
 
     def _advise_resuming_from(self, saved: SavedStep) -> str:
         """Return advice on how to resume from ``saved`` with ``--resume-from-checkpoint`` instead."""

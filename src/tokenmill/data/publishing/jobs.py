@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 
-from tokenmill import __version__, storage
+from tokenmill import storage
 from tokenmill.config.values import Place, added
 from tokenmill.data.flat_tables.parquet import describe_type_changes
 from tokenmill.data.publishing.card import CardFacts, find_warnings, write_card
@@ -26,6 +26,7 @@ from tokenmill.data.publishing.survey import Survey
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.errors import ConfigError, FixScope, InputError, TokenmillError
 from tokenmill.executors.planning.estimate import checker
+from tokenmill.migrations.publishing import may_alter_columns
 from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.plan import make_whole_pieces
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
@@ -449,10 +450,10 @@ def _refuse_opt_outs(survey: Survey) -> None:
 def _refuse_losses(survey: Survey, run_url: str) -> None:
     """Raise ``InputError`` if the published columns would lose bytes or class names.
 
-    A run that was begun under another version of tokenmill continues with the columns that it began with.
+    A run that was started before this check existed continues with the columns that it started with.
     """
     losses = sorted(survey.counts["losses"])
-    if losses and any(software.release == __version__ for software in read_record(run_url).software[:1]):
+    if losses and not all(may_alter_columns(first.release) for first in read_record(run_url).software[:1]):
         raise InputError(
             "publishing would alter columns of your table",
             where="inputs.documents",
