@@ -24,6 +24,7 @@ These modules are shared by the functions and the commands::
     evaluation_options          the options of an evaluation
     evaluation_run              the run that scores models
     evaluation_table            the table of the models' scores
+    training_search             the search of the models' training data for the evaluated items
     placement                   the choice of a run's executor
     passes, removal             verify, remove, training-summary and the search
     changes                     configs that changed since the run was last started

@@ -53,6 +53,7 @@ class EvaluateKeywords(DriverKeywords, total=False):
     tasks: Any
     answers: str | Sequence[str] | Mapping[str, str]
     output_items: PathLike
+    clean_scores: bool
     judge: str | Callable[..., Any]
     prompt_column: str
     completion_column: str

@@ -12,7 +12,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.api.evaluation_results import list_ranked_files, read_ranked_results, read_records
+from tokenmill.api.evaluation_results import (
+    list_ranked_files,
+    read_clean_scores,
+    read_ranked_results,
+    read_records,
+)
 from tokenmill.api.options import print_warning
 from tokenmill.api.output_file import check_table_file
 from tokenmill.base.extras import optional
@@ -22,6 +27,7 @@ from tokenmill.data.flat_tables.writing import find_format, write_rows
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.evaluation.analysis.item_table import ScoredItem, collect_items, list_rows
 from tokenmill.evaluation.analysis.source_rows import join_source_rows
+from tokenmill.evaluation.clean.records import ModelSearch
 from tokenmill.evaluation.tasks.own_files import list_pieces
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
@@ -38,6 +44,8 @@ class EvaluatedItems:
     models: Sequence[str]
     """The names of the models, in the order of the table of scores."""
     items: Sequence[ScoredItem]
+    searches: Mapping[str, ModelSearch]
+    """The search of each model's training data. Empty unless the evaluation has clean scores."""
 
 
 def read_items(run_dir: str, folders: Mapping[str, JobFolder] | None = None) -> EvaluatedItems:
@@ -59,7 +67,7 @@ def read_items(run_dir: str, folders: Mapping[str, JobFolder] | None = None) -> 
     items = collect_items(results, records)
     for note in join_source_rows(items, list(_find_scoring_jobs(folders))):
         print_warning(f"note: {note}")
-    return EvaluatedItems(models=list(results), items=items)
+    return EvaluatedItems(models=list(results), items=items, searches=read_clean_scores(folders))
 
 
 def _find_scoring_jobs(folders: Mapping[str, JobFolder]) -> Iterator[JobFolder]:
@@ -75,7 +83,7 @@ def _find_scoring_jobs(folders: Mapping[str, JobFolder]) -> Iterator[JobFolder]:
 
 def list_item_rows(evaluated: EvaluatedItems) -> list[dict[str, Any]]:
     """Return the rows of ``--output-items``, with the values that a JSON Lines file would hold."""
-    batches = list(group_rows(list_rows(evaluated.items, evaluated.models)))
+    batches = list(group_rows(list_rows(evaluated.items, evaluated.models, evaluated.searches)))
     survey = TableSurvey("values")
     for batch in batches:
         survey.add(batch)
@@ -109,7 +117,7 @@ def check_items_file(run_dir: str, path: str, tasks: Sequence[str]) -> None:
 def write_items_file(run_dir: str, path: str) -> None:
     """Write a run's items to ``path``, in the format that its extension names, and print any notes."""
     evaluated = read_items(run_dir)
-    rows = list(list_rows(evaluated.items, evaluated.models))
+    rows = list(list_rows(evaluated.items, evaluated.models, evaluated.searches))
     _, notes = write_rows(
         path, rows, before_renaming=functools.partial(prepare_replacing, run_dir, path, ITEMS)
     )

@@ -222,6 +222,14 @@ class EvaluationRunOptions:
             "FILE",
         ),
     ] = ""
+    clean_scores: Annotated[
+        bool,
+        typer.Option(
+            "--clean-scores",
+            help="Search the data that each model was trained on for the items (contamination), and also "
+            "score the model on its unseen items.",
+        ),
+    ] = False
     endpoint: Annotated[
         str,
         _option(

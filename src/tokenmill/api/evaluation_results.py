@@ -23,9 +23,10 @@ from tokenmill.config.values import unknown
 from tokenmill.errors import ConfigError, FormatError, InputError, TokenmillError
 from tokenmill.evaluation.analysis import leaderboard as boards
 from tokenmill.evaluation.analysis import scorecard
+from tokenmill.evaluation.clean.records import ModelSearch, read_searches
 from tokenmill.evaluation.metrics import Record
 from tokenmill.evaluation.results import read_details, read_header
-from tokenmill.recipes.benchmarks_config import RANKING_JOB
+from tokenmill.recipes.benchmarks_config import CLEAN_SCORES_JOB, RANKING_JOB
 from tokenmill.run_folder.files.paths import is_job, is_run
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
@@ -86,6 +87,13 @@ def read_ranked_results(folders: Mapping[str, JobFolder]) -> dict[str, Mapping[s
         name: scorecard.joined([read_result(url) for url in urls])
         for name, urls in list_ranked_files(folders, "results").items()
     }
+
+
+def read_clean_scores(folders: Mapping[str, JobFolder]) -> dict[str, ModelSearch]:
+    """Return the search of each model's training data. It is empty if there are no clean scores yet."""
+    folder = folders.get(CLEAN_SCORES_JOB)
+    urls = port_files(folder, "clean").values() if folder else ()
+    return {name: search for url in urls for name, search in read_searches(url).items()}
 
 
 def find_ranked_models(text: str) -> dict[str, Mapping[str, Any]]:

@@ -23,7 +23,7 @@ from tokenmill.api.placement import PlacementOptions, load_placed_site
 from tokenmill.api.stored_answer_options import check_without_models, name_answers
 from tokenmill.api.trained_rows import describe_trained_tasks
 from tokenmill.api.used_weights import print_origin
-from tokenmill.config.values import Place, unknown
+from tokenmill.config.values import Place, plain, unknown
 from tokenmill.config.yaml_values import Override, Values, parse_overrides, parse_yaml
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.machine_gpus import visible_gpus
@@ -96,13 +96,20 @@ def score_models(
     values.mapping["benchmarks"]["models"] |= {
         name: {"answers": column} for name, column in answer_columns.items()
     }
-    loaded = load_evaluation(values, overrides, run_dir)
+    additions = {}
+    if options.clean_scores:
+        from tokenmill.api.training_search.history import trace_models  # deferred: it imports the readers
+
+        names = list(values.mapping["benchmarks"]["models"])
+        additions["clean_scores"] = plain(trace_models(names, models, run_dir))
+    loaded = load_evaluation(values, overrides, run_dir, additions)
     # Run the recipe, then show the scores and write the files that were asked for.
     run = RecipeRun(recipe=loaded, run_dir=run_dir, retry_failed=True, shows_results=False)
     start_run(run, RunMode.from_options(options), placement, telling, output)
     evaluation = Evaluation(run_dir=run_dir)
     if not options.dry_run:
-        evaluation = show_scores(run_dir, origins, _list_trained_row_warnings(models, section), output)
+        row_warnings = [] if options.clean_scores else _list_trained_row_warnings(models, section)
+        evaluation = show_scores(run_dir, origins, row_warnings, output)
     if write_scores:
         write_scores(evaluation)
     if options.output_items and evaluation.rows:

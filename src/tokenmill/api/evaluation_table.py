@@ -12,17 +12,20 @@ from typing import Any
 
 from tokenmill import storage
 from tokenmill.api.evaluation_items import list_item_rows, read_items
-from tokenmill.api.evaluation_results import read_ranked_results
+from tokenmill.api.evaluation_results import read_clean_scores, read_ranked_results
 from tokenmill.api.options import Output
 from tokenmill.errors import IdentityError
 from tokenmill.evaluation.analysis import confusions, score_table, scorecard
 from tokenmill.evaluation.analysis.comparison import Comparison, read_comparison
 from tokenmill.evaluation.analysis.leaderboard import COMPARISON_FILE, shorten_title
+from tokenmill.evaluation.clean import table as clean_table
 from tokenmill.executors.references.weights_origin import WeightsOrigin
+from tokenmill.operations.results import CLEAN_SCORES_TITLE
 from tokenmill.operations.tables import format_table, print_table, print_wrapped
 from tokenmill.recipes.benchmarks_config import RANKING_JOB
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
+from tokenmill.run_folder.reporting.markup import join
 
 _DEFAULT_WIDTH = 120
 """Line width in characters if there is no terminal."""
@@ -40,6 +43,8 @@ class Evaluation:
     The keys are benchmark, model, metric, value, stderr and num_items. A benchmark's primary metric comes
     first. With several models, a row also has the paired difference from the first model and its confidence
     interval, as difference, difference_low and difference_high. These are None where there is no comparison.
+    With ``clean_scores``, it also has num_seen_items, num_unseen_items, unseen_value, unseen_stderr and
+    not_searched.
     """
     page: str = ""
     """The path of the table as HTML. A later evaluation in the same folder does not change that file."""
@@ -103,6 +108,7 @@ def show_scores(
         print("submitted; the same command prints the table when the jobs are complete", file=sys.stderr)
         return Evaluation(run_dir=run_dir, _job_urls=job_urls)
     results = read_ranked_results(folders)
+    searches = read_clean_scores(folders)
     files = {file["name"].rpartition("/")[2]: ranking_folder.at(file["path"]) for file in manifest["outputs"]}
     comparison = read_comparison(files[COMPARISON_FILE]) if COMPARISON_FILE in files else Comparison()
     # The copy has a stable name, whereas the job's file is named after its attempt.
@@ -112,19 +118,23 @@ def show_scores(
     warnings += [*of_rows, *scorecard.warnings_of(results, "command")]
     evaluation = Evaluation(
         run_dir=run_dir,
-        rows=_list_rows(results, comparison),
+        rows=_list_rows(results, comparison, searches),
         page=files["index.html"],
         warnings=tuple(warnings),
         differences=[asdict(gain) for gain in comparison.differences],
         best=[asdict(gain) for gain in comparison.best],
         confusions=confusions.list_confusions(results),
-        _text=_format_scores(results, comparison),
-        _html=score_table.build_sections(results, comparison, "command"),
+        _text=_format_scores(results, comparison, searches),
+        _html=join(
+            score_table.build_sections(results, comparison, "command"), clean_table.build_section(searches)
+        ),
         _job_urls=job_urls,
     )
 
     def print_text() -> None:
         _print_scores(shorten_title(ranking_folder.job.config["title"]), results, comparison)
+        if searches:
+            _print_clean_scores(searches)
         for warning in warnings:
             print_wrapped(f"warning: {warning}")
         if any(task["kind"] != "text" for result in results.values() for task in result["tasks"].values()):
@@ -141,18 +151,24 @@ def show_scores(
         "best": evaluation.best,
         "confusions": evaluation.confusions,
     }
+    if searches:
+        value["clean_scores"] = evaluation.rows
     output.show(value, print_text, quiet=page_url)
     return evaluation
 
 
-def _list_rows(results: scorecard.Models, comparison: Comparison) -> list[dict[str, Any]]:
+def _list_rows(
+    results: scorecard.Models, comparison: Comparison, searches: clean_table.Searches
+) -> list[dict[str, Any]]:
     """Return the value of ``Evaluation.rows``."""
     gains = {(gain.benchmark, gain.metric, gain.model): gain for gain in comparison.differences}
+    clean_values = clean_table.list_values(searches)
     rows = []
     for row in scorecard.rows_of(results):
         for model, score in row.scores.items():
             values: dict[str, Any] = {"benchmark": row.benchmark, "model": model, "metric": row.metric}
             values |= {"value": score.value, "stderr": score.stderr, "num_items": row.num_items}
+            values |= clean_values.get((row.benchmark, row.metric, model), {})
             gain = gains.get((row.benchmark, row.metric, model))
             if len(results) > 1:
                 values["difference"] = gain.difference if gain else None
@@ -162,11 +178,23 @@ def _list_rows(results: scorecard.Models, comparison: Comparison) -> list[dict[s
     return rows
 
 
-def _format_scores(results: scorecard.Models, comparison: Comparison) -> str:
+def _format_scores(results: scorecard.Models, comparison: Comparison, searches: clean_table.Searches) -> str:
     """Return the table of scores and the sentences that compare the models, as plain text."""
     layout = score_table.lay_out(results, comparison, _DEFAULT_WIDTH)
     blocks = "\n\n".join(format_table(*block) for block in layout.blocks)
-    return "\n".join([*layout.captions, blocks, *score_table.describe_comparison(results, comparison)])
+    lines = [*layout.captions, blocks, *score_table.describe_comparison(results, comparison)]
+    if searches:
+        lines += ["", format_table(*clean_table.lay_out(searches)), *clean_table.list_notes(searches)]
+    return "\n".join(lines)
+
+
+def _print_clean_scores(searches: clean_table.Searches) -> None:
+    """Print each score on all items and on the unseen ones, and what was not searched."""
+    print(f"\n{CLEAN_SCORES_TITLE}\n")
+    print_table(*clean_table.lay_out(searches))
+    print()
+    for note in clean_table.list_notes(searches):
+        print_wrapped(note)
 
 
 def _print_scores(title: str, results: scorecard.Models, comparison: Comparison) -> None:

@@ -25,6 +25,7 @@ from tokenmill.config.values import build, unknown
 from tokenmill.errors import ConfigError, IdentityError, InputError
 from tokenmill.models.gguf.file import parts_of
 from tokenmill.models.tuning import Tuning
+from tokenmill.run_folder.exports import find_export_source, record_export
 from tokenmill.run_folder.files.removal import Remover
 from tokenmill.run_folder.history import parse_saved_step
 from tokenmill.run_folder.jobs.job import Piece
@@ -147,6 +148,9 @@ def export_to(folder: str, model: str, options: ExportOptions, output: Output) -
             exported, num_bytes = _upload(write, url, public=options.public)
         else:
             exported, num_bytes = _store(write, url, is_file=is_file)
+            files = [url] if is_file else [storage.join(url, name) for name in exported.names]
+            # The source may itself be an export, as when a folder is converted to GGUF.
+            record_export(files, find_export_source(source.files.values() or [source.url]) or source.url)
     origin = "the model in memory" if options.is_in_memory else source.url
     lines = [f"{origin} -> {folder}: {kind}, {exported.dtype}, {num_bytes / 1e6:,.1f} MB"]
     warnings = _list_warnings(exported)

@@ -14,6 +14,7 @@ The main modules:
     generation   generates answers, which grading/ scores
     results      file formats, metrics and their errors; step_results has them for each training step
     analysis/    entries that compare, rank and publish results
+    clean/       scores on the items that a model was not trained on
 
 >>> from tokenmill.evaluation.metrics import mean
 >>> estimate = mean([1.0] * 102 + [0.0] * 98)

@@ -49,6 +49,8 @@ TASKS_TITLE = "Scores at the validations of "
 ANSWERS_TITLE = "Held-out answers of "
 """Title prefixes of the figures that a fine-tuning job writes at its end. The job's name follows."""
 SCORES_NOTE_TITLE = "Note on the scores"
+CLEAN_SCORES_TITLE = "Scores on unseen items"
+CLEAN_SCORES_NOTE_TITLE = "Note on the unseen items"
 CONFUSIONS_TITLE = "Confusions of "
 UNTRAINED_ROW = "the untrained model"
 """Label of the baseline row in a table that compares held-out loss before and after training."""
@@ -66,6 +68,8 @@ _SCORECARD_JOB_PREFIXES = ("evaluate-", "results-", "lm-eval-", "leaderboard")
 """Name prefixes of the jobs whose tables the scorecard replaces."""
 _ALWAYS_SHOWN_TABLES = (
     *_SCORE_TABLES,
+    CLEAN_SCORES_TITLE,
+    CLEAN_SCORES_NOTE_TITLE,
     "Quality buckets",
     "Evaluation sets",
     "Agreement with ",
@@ -233,8 +237,9 @@ def print_results(report: Mapping[str, Any], *, with_content: bool = True) -> No
         )
     _print_repeated_sources(report)
     for figure in results:
-        if figure["title"] == _SCORECARD_TITLE:  # printed in full, so that no model is cut off
-            print_heading(_SCORECARD_TITLE)
+        # Tables of scores are printed in full, so that no model is cut off.
+        if figure["title"] in (_SCORECARD_TITLE, CLEAN_SCORES_TITLE):
+            print_heading(figure["title"])
             print_table(figure["columns"], figure["rows"])
         elif figure["kind"] == "table" and figure["title"].startswith(HITS_TITLE):
             _print_hits(figure)

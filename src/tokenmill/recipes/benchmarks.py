@@ -44,12 +44,14 @@ from tokenmill.inference.trained_prompt import read_model_defaults
 from tokenmill.models.import_memory import count_quantized_parameters
 from tokenmill.recipes import stored_answer_jobs
 from tokenmill.recipes.benchmarks_config import (
+    CLEAN_SCORES_JOB,
     COMMAND,
     RANKING_JOB,
     BenchmarkedModel,
     BenchmarksConfig,
     job_name,
 )
+from tokenmill.recipes.clean_scores import build_clean_score_jobs
 from tokenmill.recipes.draft import Inputs, Jobs, RecipeDraft
 from tokenmill.recipes.external_models import find_adapter_base, resolve_hub_names
 from tokenmill.recipes.flags.outline import read_mapping
@@ -305,6 +307,7 @@ class Benchmarking:
             new_jobs |= {key: job for chain in job_chains for key, job in chain.items()}
             # The last job of a chain writes its results.
             result_jobs[name] = [last for *_, last in job_chains]
+        new_jobs |= self._clean_score_jobs(result_jobs, detail_jobs)
         new_jobs[RANKING_JOB] = self._ranking_job(result_jobs, detail_jobs)
         if taken := sorted(new_jobs.keys() & jobs.keys()):
             raise ConfigError(
@@ -531,6 +534,16 @@ class Benchmarking:
         }
         return {**jobs, answering_job: jobs[answering_job] | overrides}
 
+    def _clean_score_jobs(self, results: _JobsByModel, details: _JobsByModel) -> dict[str, Mapping[str, Any]]:
+        """Return the jobs that score each model on its unseen items, if the section asks for that."""
+        if self._options.clean_scores is None:
+            return {}
+        inputs = {port: key for port, (key, _) in self._task_inputs().items()}
+        if self._harness_tasks:
+            inputs["requests"] = _REQUESTS
+        config = stored_answer_jobs.hide_answer_columns(self._native_config(), self._answer_columns)
+        return build_clean_score_jobs(self._options.clean_scores, inputs, config, results, details)
+
     def _ranking_job(self, results: _JobsByModel, details: _JobsByModel) -> dict[str, Any]:
         """Return the job that compares the models, given the jobs that write their results and details."""
         options = self._options
@@ -553,6 +566,9 @@ class Benchmarking:
             "config": config,
             "sharding": {"mode": "whole"},
         }
+        if options.clean_scores is not None:
+            inputs[CLEAN_SCORES_JOB] = f"{CLEAN_SCORES_JOB}.clean"
+            config["clean_scores"] = CLEAN_SCORES_JOB
         # Comparing several models also needs the details of their single items.
         if len(results) > 1:
             inputs |= {f"details-{job}": f"{job}.details" for jobs in details.values() for job in jobs}

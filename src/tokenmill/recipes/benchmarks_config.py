@@ -10,6 +10,7 @@ from typing import Any
 
 from tokenmill.config.values import added, check_range
 from tokenmill.errors import ConfigError
+from tokenmill.evaluation.clean.records import CleanScoresSection
 from tokenmill.evaluation.grading.sandbox import IsolationChoice
 
 COMMAND = "tokenmill evaluate"
@@ -18,6 +19,8 @@ COMMAND = "tokenmill evaluate"
 Errors in that recipe suggest flags instead of ``--set``.
 """
 RANKING_JOB = "leaderboard"
+CLEAN_SCORES_JOB = "clean-scores"
+TRAINING_DATA_JOB = "list-training-data"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +118,8 @@ class BenchmarksConfig:
     """The number of shards per model. 0: up to 8, and fewer if there are few items."""
     curves: Mapping[str, tuple[str, ...]] | None = added(None)
     """For each training run, its checkpoints among ``models``. Their scores are plotted against steps."""
+    clean_scores: CleanScoresSection | None = added(None)  # noqa: RUF009 - None
+    """The training data to search for the items. ``tokenmill evaluate --clean-scores`` fills it in."""
     engine: Mapping[str, Any] = field(default_factory=dict)
     """Options of the inference engine, such as ``dtype``."""
     resources: Mapping[str, Any] = field(default_factory=dict)

@@ -17,8 +17,9 @@ import functools
 import hashlib
 import logging
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import tokenmill
 from tokenmill import storage
@@ -29,6 +30,8 @@ from tokenmill.errors import ConfigError, InputChangedError, TokenmillError
 from tokenmill.executors.references.edits import with_recorded_edits
 from tokenmill.executors.references.finder import HOME
 from tokenmill.recipes import begun, kept_jobs
+from tokenmill.recipes.benchmarks_config import CLEAN_SCORES_JOB
+from tokenmill.recipes.building import recipe_of_run
 from tokenmill.recipes.given_inputs.prompt_column import keep_prepared_questions
 from tokenmill.recipes.loading import recipe_of_values
 from tokenmill.recipes.read_checkpoints import pin_read_checkpoints
@@ -41,6 +44,7 @@ from tokenmill.run_folder.record.fields import RunChoices
 from tokenmill.run_folder.record.stored import read_record
 from tokenmill.run_folder.removals import list_earlier_runs
 
+_ANALYSIS_ROLES = ("analysis", "leaderboard")
 _log = logging.getLogger("tokenmill.driver")
 _find_loaded_commit = functools.cache(find_commit)  # a later git checkout does not change the loaded code
 
@@ -100,27 +104,46 @@ def load_command(
 
 
 def load_evaluation(
-    values: yaml_values.Values, overrides: Sequence[yaml_values.Override], run_dir: str
+    values: yaml_values.Values,
+    overrides: Sequence[yaml_values.Override],
+    run_dir: str,
+    additions: Mapping[str, Any] | None = None,
 ) -> Recipe:
     """Return the recipe of ``tokenmill evaluate``, which has no file, for its run folder.
 
     The same evaluation keeps its recorded jobs. One with other models or options gets today's defaults.
+    ``additions`` are further keys of the section ``benchmarks`` that change no model's answers, and so leave
+    it the same evaluation.
     """
     run_url = storage.absolute(run_dir)
     choices = read_record(run_url).choices or RunChoices()
     digest = digest_defaults()
     evaluation_digest = hashlib.sha256(ascii((values.mapping, overrides)).encode()).hexdigest()
-    loaded = recipe_of_values(values, overrides)
+    section = {**values.mapping["benchmarks"], **(additions or {})}
+    loaded = recipe_of_values(replace(values, mapping={**values.mapping, "benchmarks": section}), overrides)
     recipe = loaded
     if (
         is_run(run_url)
         and choices.defaults_digest != digest
         and choices.evaluation_digest == evaluation_digest
     ):
-        recipe = kept_jobs.change_recorded_jobs(loaded, loaded, run_url)
+        recipe = kept_jobs.change_recorded_jobs(_with_recorded_analysis(loaded, run_url), loaded, run_url)
     defaults_digest = digest if recipe is loaded else ""
     choices = replace(choices, defaults_digest=defaults_digest, evaluation_digest=evaluation_digest)
     return replace(recipe, choices=choices)
+
+
+def _with_recorded_analysis(recipe: Recipe, run_url: str) -> Recipe:
+    """Return an evaluation's recipe with the run's recorded jobs in place of those that only analyze scores.
+
+    The difference between the result and ``recipe`` gives the run today's analysis, and keeps its other jobs.
+    """
+    recorded = recipe_of_run(read_run(run_url)["recipe"], locate_run_file(run_url))
+    if not any(job.name == CLEAN_SCORES_JOB for job in (*recipe.jobs, *recorded.jobs)):
+        return recipe
+    scoring_jobs = [job for job in recipe.jobs if job.kind.role not in _ANALYSIS_ROLES]
+    analysis_jobs = [job for job in recorded.jobs if job.kind.role in _ANALYSIS_ROLES]
+    return replace(recipe, jobs=(*scoring_jobs, *analysis_jobs))
 
 
 def digest_defaults() -> str:

@@ -1,4 +1,4 @@
-"""Find all training jobs that contributed to a model, for its training summary.
+"""Find all training jobs that contributed to a model, for its training summary and its clean scores.
 
 The search follows checkpoints back through other runs, exports and averages, to a start from scratch or an
 external model. Each job that trained the model becomes a stage. A stretch is the pretraining steps that were
@@ -12,21 +12,25 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from tokenmill import storage
 from tokenmill.data.publishing.history import name_paths, public_name
 from tokenmill.errors import ConfigError, InputError
+from tokenmill.run_folder.exports import find_export_source
 from tokenmill.run_folder.files.checkpoint_index import INDEX_NAME
 from tokenmill.run_folder.files.paths import has_manifest, is_job, split_job_url
 from tokenmill.run_folder.files.places import resolve_links
 from tokenmill.run_folder.history import TrainingHistory
 from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
-from tokenmill.run_folder.lineage import find_job, is_training, list_ancestors
+from tokenmill.run_folder.lineage import find_job, find_writer, is_training, list_ancestors
 from tokenmill.run_folder.reading import folders_of, list_sibling_folders
 from tokenmill.training.samples.history import Stretch, read_stretches
 from tokenmill.training.samples.job_files import read_inputs
 
 _MODEL_INPUTS = ("checkpoint", "model", "adapter")
-_STEP = re.compile(r"step-(\d+)/[^/]*$")
+_MODEL_FILES = (INDEX_NAME, ".safetensors", ".gguf", ".bin")
+_STEP = re.compile(r"(?:step|merged)-(\d+)/[^/]*$")
+_INITIAL = re.compile(r"/progress/initial/[^/]*$")
 
 
 @dataclass(kw_only=True)
@@ -37,6 +41,8 @@ class ModelStage:
     last_step: int
     stretch: Stretch | None = None
     """The steps of a pretraining job, or None for a fine-tuning job."""
+    last_folder: JobFolder
+    """The latest job folder of the training history in which the stage was found."""
 
 
 @dataclass(kw_only=True)
@@ -48,6 +54,8 @@ class Lineage:
     """The stages that trained the model, earliest first."""
     external_models: list[str] = field(default_factory=list)
     """Public names of the models that training started from, whose own training is not recorded."""
+    opaque_jobs: list[JobFolder] = field(default_factory=list)
+    """The jobs that may have trained the model without a record of their data, such as a user's script."""
     visited: set[tuple[str, int | None]] = field(default_factory=set, repr=False, compare=False)
     """The job folders and steps that were already visited. Many paths may lead to one, as after averages."""
 
@@ -76,6 +84,35 @@ def read_lineage(run_url: str, job: str = "", step: int | None = None) -> Lineag
             fix=f"tokenmill status {shlex.quote(run_url)}",
         )
     return lineage
+
+
+def trace_weights(url: str) -> Lineage | None:
+    """Return the lineage of the weights in a folder or a GGUF file, or None if no known job has made them."""
+    files = [storage.join(url, name) for name in storage.list_names(url)] or [url]
+    source = _find_source(files)
+    writer = find_writer(source) if source else None
+    if writer is None or not is_job(writer.job_url):
+        return None
+    lineage = Lineage(job=JobFolder(writer.job_url))
+    _visit(lineage.job, _parse_step([resolve_links(source)]), lineage)
+    return lineage
+
+
+def _find_source(files: Sequence[str]) -> str:
+    """Return a file in the job folder from which a model's weights come, directly or by an export, or ""."""
+    weights = next((url for url in files if url.endswith(_MODEL_FILES)), "")
+    if weights and find_writer(weights):
+        return weights
+    source = find_export_source(files)
+    return storage.join(source, INDEX_NAME) if source else ""
+
+
+def _parse_step(urls: Sequence[str]) -> int | None:
+    """Return the latest step among the files of a job's checkpoints, or None if they are its result."""
+    if urls and all(map(_INITIAL.search, urls)):
+        return 0
+    steps = [int(match[1]) for url in urls if (match := _STEP.search(url))]
+    return max(steps, default=None)
 
 
 def name_run(run_url: str) -> str:
@@ -237,7 +274,12 @@ def _visit(folder: JobFolder, step: int | None, lineage: Lineage) -> None:
     stretches = read_stretches(folder)
     if not stretches and not _has_tuned(folder):
         # The job has not trained, as an export or an average, so continue with the models that it read.
-        for name in _list_model_inputs(folder):
+        model_inputs = list(_list_model_inputs(folder))
+        kind = folder.job.kind
+        is_unknown_code = kind.role == "script" or not (kind.role or kind.is_built_in)
+        if is_unknown_code or kind.is_training or not model_inputs:
+            lineage.opaque_jobs.append(folder)
+        for name in model_inputs:
             _visit_model_input(folder, name, lineage)
         return
     last_step = _find_saved_step(folder, stretches) if step is None else step
@@ -255,7 +297,7 @@ def _visit_fine_tuning(folder: JobFolder, last_step: int, lineage: Lineage) -> N
     segments = TrainingHistory(folder).segments
     started_segments = [segment for segment in segments if segment.start.step < last_step]
     folder_at_step = started_segments[-1].folder if started_segments else folder
-    _add_stage(ModelStage(folder=folder_at_step, last_step=last_step), lineage)
+    _add_stage(ModelStage(folder=folder_at_step, last_step=last_step, last_folder=folder), lineage)
 
 
 def _visit_pretraining(stretches: Sequence[Stretch], last_step: int, lineage: Lineage) -> None:
@@ -270,8 +312,13 @@ def _visit_pretraining(stretches: Sequence[Stretch], last_step: int, lineage: Li
         _visit_model_input(earliest.folder, "checkpoint", lineage)
     for stretch in reversed(stretches):
         if stretch.start.step < last_step:
-            stage_last_step = int(min(stretch.last_step, last_step))
-            _add_stage(ModelStage(folder=stretch.folder, last_step=stage_last_step, stretch=stretch), lineage)
+            stage = ModelStage(
+                folder=stretch.folder,
+                last_step=int(min(stretch.last_step, last_step)),
+                stretch=stretch,
+                last_folder=stretches[0].folder,
+            )
+            _add_stage(stage, lineage)
 
 
 def _add_stage(stage: ModelStage, lineage: Lineage) -> None:
@@ -284,10 +331,10 @@ def _add_stage(stage: ModelStage, lineage: Lineage) -> None:
         return candidate.folder.url, candidate.stretch.start.step if candidate.stretch else 0
 
     known = next((listed for listed in lineage.stages if identify(listed) == identify(stage)), None)
-    if known:
-        known.last_step = max(known.last_step, stage.last_step)
-    else:
+    if known is None:
         lineage.stages.append(stage)
+    elif stage.last_step > known.last_step:
+        lineage.stages[lineage.stages.index(known)] = stage
 
 
 def _list_model_inputs(folder: JobFolder) -> Iterator[str]:
@@ -301,14 +348,25 @@ def _list_model_inputs(folder: JobFolder) -> Iterator[str]:
 def _visit_model_input(folder: JobFolder, name: str, lineage: Lineage) -> None:
     """Visit the jobs that wrote the model in a job's input, or record it as an external model."""
     pieces = read_inputs(folder).get(name, ())
-    writers = list_writers(folder, name, pieces)
-    if not writers:
+    urls_by_folder: dict[str, list[str]] = {}
+    for piece in pieces:
+        urls_by_folder.setdefault(piece.url.rpartition("/")[0], []).append(piece.url)
+    # An input may hold several models, as for an average. Find the job of each, and the files that it wrote.
+    writers = {writer.url: writer for writer in list_writers(folder, name, pieces)}
+    sources = []
+    has_external_model = False
+    for urls in urls_by_folder.values():
+        source = _find_source(urls)
+        writer = find_job(source, folder) if source else None
+        if writer:
+            writers.setdefault(writer.url, writer)
+            sources.append(resolve_links(source))
+        elif any(url.endswith(_MODEL_FILES) for url in urls):
+            has_external_model = True
+    if has_external_model or not writers:
         label = name_input(folder, name)
         if label not in lineage.external_models:
             lineage.external_models.append(label)
-    urls = [resolve_links(piece.url) for piece in pieces]
-    for writer in writers:
+    for writer in writers.values():
         # The paths of the input's files show which of the writer's checkpoints was read.
-        writer_urls = [url for url in urls if f"/{name_run(writer.url)}/" in url]
-        steps = [int(match[1]) for url in writer_urls if (match := _STEP.search(url))]
-        _visit(writer, max(steps, default=None), lineage)
+        _visit(writer, _parse_step([url for url in sources if f"/{name_run(writer.url)}/" in url]), lineage)

@@ -103,7 +103,7 @@ class PretrainingCount:
                 "steps may have read other documents than those counted."
             )
         counts: dict[str, InputCount] = {}
-        for data_time, name, sample_ranges in _list_sample_ranges(stretch, last_step):
+        for data_time, name, sample_ranges in list_sample_ranges(stretch, last_step):
             count = counts.setdefault(name, InputCount(name=name))
             families = {
                 self._find_family(stretch.folder, name, piece.url) for piece in list_pieces(inputs, name)
@@ -163,27 +163,13 @@ class PretrainingCount:
 
         Raises InputError or FormatError, before it adds anything, if a shard is gone or has changed.
         """
-        config = stretch.start.config
         source_name = count.name
-        shards = open_input(stretch.folder, inputs, source_name)
-        # Opening an external file at its recorded version fails if the file has changed. The files of a run
-        # change only by removals.
-        for piece in list_pieces(inputs, source_name):
-            if piece.version and not find_run(piece.url):
-                storage.open_input(piece.url, version=piece.version).close()
-
-        # Rebuild the stream of windows that training saw, before any later removal.
-        shards_as_read = as_read_at(shards, data_time)
-        cuts_by_shard = find_cuts([shard.url for shard in shards], data_time)
-        stream = build_stream(shards_as_read, config, in_blocks=bool(stretch.start.counters.get(IN_BLOCKS)))
+        reading, shards = replay_source(stretch, inputs, source_name, data_time, sample_ranges)
         reading_index = len(self._readings)
-        self._readings.append(
-            SourceReading.of(len(stream), source_name, config["seed"], sample_ranges, find_block_size(config))
-        )
-        count.epochs = (count.epochs or 0.0) + sum(map(len, sample_ranges)) / len(stream)
+        self._readings.append(reading)
+        count.epochs = (count.epochs or 0.0) + sum(map(len, sample_ranges)) / reading.num_windows
 
-        for shard_index, shard in enumerate(shards):
-            cuts = cuts_by_shard[shard_index]
+        for shard, cuts, windows in shards:
             key = (resolve_links(shard.url), len(cuts))
             if key not in self._shards:
                 family = self._find_family(stretch.folder, source_name, shard.url)
@@ -192,7 +178,7 @@ class PretrainingCount:
                 self._shards[key] = _ReadShard(
                     shard=shard, source=(stretch.folder.url, source_name), cuts=cuts, family=family
                 )
-            self._shards[key].readings.append((reading_index, stream.describe_shard(shard_index), count))
+            self._shards[key].readings.append((reading_index, windows, count))
 
     def _find_family(self, folder: JobFolder, name: str, url: str) -> ShardFamily:
         """Return the group of shards to which the shard at ``url`` belongs.
@@ -244,7 +230,39 @@ class PretrainingCount:
             self._tally.domains[dataset.is_public][removal_count.domain] += tokens
 
 
-def _list_sample_ranges(stretch: Stretch, last_step: int) -> Iterator[tuple[float, str, list[range]]]:
+def replay_source(
+    stretch: Stretch,
+    inputs: Mapping[str, list[Piece]],
+    name: str,
+    data_time: float,
+    sample_ranges: Sequence[range],
+) -> tuple[SourceReading, list[tuple[TokenSource, list[DatedCut], ShardWindows]]]:
+    """Rebuild how a training job has read one source, given a result of ``list_sample_ranges``.
+
+    Returns:
+        The samples that were read, and each shard with its later removals and its windows.
+
+    Raises:
+        InputError, FormatError: a shard is gone or has changed.
+    """
+    config = stretch.start.config
+    shards = open_input(stretch.folder, inputs, name)
+    # Opening an external file at its recorded version fails if the file has changed. The files of a run
+    # change only by removals.
+    for piece in list_pieces(inputs, name):
+        if piece.version and not find_run(piece.url):
+            storage.open_input(piece.url, version=piece.version).close()
+
+    # Rebuild the stream of windows that training saw, before any later removal.
+    shards_as_read = as_read_at(shards, data_time)
+    cuts_by_shard = find_cuts([shard.url for shard in shards], data_time)
+    stream = build_stream(shards_as_read, config, in_blocks=bool(stretch.start.counters.get(IN_BLOCKS)))
+    reading = SourceReading.of(len(stream), name, config["seed"], sample_ranges, find_block_size(config))
+    windows = map(stream.describe_shard, range(len(shards)))
+    return reading, list(zip(shards, cuts_by_shard, windows, strict=True))
+
+
+def list_sample_ranges(stretch: Stretch, last_step: int) -> Iterator[tuple[float, str, list[range]]]:
     """Yield (data time, source name, sample ranges) for each source that one job folder has read.
 
     The data time says which version of the shards was read. A source has several data times if training

@@ -63,14 +63,14 @@ _DOMAIN = re.compile(r"\w[\w-]*(\.[\w-]+)+")
 @pass_step("count", seconds_per_gb=400, memory_per_byte=10, stored_share=2)
 def run_count(part: StepPart) -> Iterator[Any]:
     """Count the tokens that were read of each document in some token shards, and find its origin."""
-    find_opener = functools.cache(_find_opener)
+    find_opener = functools.cache(find_shard_opener)
     for item in part.items:
         url = item["url"]
         shard = TokenShard(url) if url.endswith(".tokens") else find_opener(*item["source"])(url)
         yield _count_shard(part, shard, item)
 
 
-def _find_opener(job_url: str, name: str) -> Callable[[str], TokenSource]:
+def find_shard_opener(job_url: str, name: str) -> Callable[[str], TokenSource]:
     """Return a function that opens one shard of a training job's source, without opening the others."""
     folder = JobFolder(job_url)
     inputs = read_inputs(folder)
@@ -103,13 +103,9 @@ def _count_shard(part: StepPart, shard: TokenSource, item: Mapping[str, Any]) ->
         [[_, tokens, distinct]] = count_by_document(spans, np.array([shard.num_tokens])).tolist()
         return result | {"unknown": (tokens, distinct, None)}
     rows = count_by_document(spans, shard_as_read.ends.astype(np.int64))
-    # Take out the removed documents, and renumber the others as in today's shard.
     for cut in cuts:
-        removed_numbers = np.array([number for number, _, _ in cut.documents], np.int64)
-        is_removed = np.isin(rows[:, 0], removed_numbers)
-        result["removed"].append(_sum_rows(rows[is_removed]))
-        rows = rows[~is_removed]
-        rows[:, 0] -= np.searchsorted(removed_numbers, rows[:, 0])
+        rows, removed_rows = split_removed(rows, cut)
+        result["removed"].append(_sum_rows(removed_rows))
     if isinstance(shard, TextShard):
         return result | {"traced": _trace_index(part, shard, rows)}
     if isinstance(shard, TokenShard) and shard.has_provenance:
@@ -117,6 +113,15 @@ def _count_shard(part: StepPart, shard: TokenSource, item: Mapping[str, Any]) ->
     if len(rows):
         return result | {"unknown": _sum_rows(rows)}
     return result
+
+
+def split_removed(rows: Array, cut: ShardCut) -> tuple[Array, Array]:
+    """Return the rows of the documents that a removal has left, renumbered, and then the other rows."""
+    removed_numbers = np.array([number for number, _, _ in cut.documents], np.int64)
+    is_removed = np.isin(rows[:, 0], removed_numbers)
+    kept_rows = rows[~is_removed]
+    kept_rows[:, 0] -= np.searchsorted(removed_numbers, kept_rows[:, 0])
+    return kept_rows, rows[is_removed]
 
 
 def _sum_rows(rows: Array) -> list[int]:

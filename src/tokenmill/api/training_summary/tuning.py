@@ -63,7 +63,7 @@ def count_tuning(
     removals.add_route(job_urls, folder, doubt)
     removals.add_route(_list_example_jobs(folder), folder, doubt, of_examples=True)
     try:
-        lengths = np.fromiter(_read_lengths(folder), np.int64)
+        lengths = np.fromiter((length for *_, length in list_examples(folder)), np.int64)
     except InputError:
         lengths = np.zeros(0, np.int64)
     if reason := _explain_uncountable(folder, has_examples=len(lengths) > 0):
@@ -80,6 +80,18 @@ def count_tuning(
             "them, and the replies of tools and environments, are not stored and are not counted."
         )
     return [InputCount(name="examples", tokens=tokens, epochs=int(times_read.sum()) / len(lengths))]
+
+
+def find_read_examples(
+    folder: JobFolder, last_step: int, lengths: npt.NDArray[np.int64]
+) -> npt.NDArray[np.bool_]:
+    """Return whether a job has read each example up to ``last_step``, given the lengths of ``list_examples``.
+
+    If the job's order cannot be replayed, all examples count as read.
+    """
+    if _explain_uncountable(folder, has_examples=len(lengths) > 0):
+        return np.ones(len(lengths), bool)
+    return _count_times_read(folder, last_step, lengths) > 0
 
 
 def _explain_uncountable(folder: JobFolder, *, has_examples: bool) -> str | None:
@@ -119,8 +131,8 @@ def _list_example_jobs(folder: JobFolder) -> Iterator[str]:
             yield from _list_example_jobs(writer)
 
 
-def _read_lengths(folder: JobFolder) -> Iterator[int]:
-    """Yield the number of tokens of each example that the job read, including examples removed since."""
+def list_examples(folder: JobFolder) -> Iterator[tuple[bool, str, int]]:
+    """Yield for each training example of a job whether it still exists, its file and its number of tokens."""
     start_time = find_first_attempt(folder)
     # For a finished job, take its last attempt: one before a removal may have ended without a checkpoint.
     if has_manifest(folder.url):
@@ -129,12 +141,12 @@ def _read_lengths(folder: JobFolder) -> Iterator[int]:
     for url in list_trained_examples(folder):
         with storage.open_input(url) as file:
             file.readline()  # skip the header
-            lengths = [Example.parse(line).num_tokens for line in file]
+            listed = [(True, url, Example.parse(line).num_tokens) for line in file]
         # Put the removed examples back at their old positions, undoing the removals in reverse order.
         for examples in reversed(removed_examples.get(url, ())):
             for number, num_tokens in examples:
-                lengths.insert(number, num_tokens)
-        yield from lengths
+                listed.insert(number, (False, url, num_tokens))
+        yield from listed
 
 
 def _count_times_read(

@@ -16,12 +16,14 @@ from typing import Any, NamedTuple
 from tokenmill.data.row_layout import RowLayout, find_free_name
 from tokenmill.evaluation import metrics
 from tokenmill.evaluation.analysis import scorecard
+from tokenmill.evaluation.clean.records import ModelSearch
 from tokenmill.evaluation.metrics import Record
 
 FIRST_COLUMNS = ("task", "item")
 _SOURCE_PREFIX = "source_"
 """Prefix for a user's column whose name collides with one of the table's own columns."""
 _TEXT_METRIC = "bits_per_byte"
+_SEEN_SUFFIXES = ("seen", "seen_in", "seen_file", "seen_job", "not_searched")
 
 
 class ModelAnswer(NamedTuple):
@@ -185,9 +187,13 @@ def _find_harness_target(target: str, choices: Sequence[str], answer: ModelAnswe
 
 
 def list_rows(
-    items: Sequence[ScoredItem], models: Sequence[str]
+    items: Sequence[ScoredItem], models: Sequence[str], searches: Mapping[str, ModelSearch] | None = None
 ) -> Iterator[tuple[dict[str, Any], RowLayout]]:
-    """Yield a row for each item, with its layout for the table writer. All rows have the same columns."""
+    """Yield a row for each item, with its layout for the table writer. All rows have the same columns.
+
+    ``searches`` has the search of each model's training data, if the evaluation has clean scores.
+    """
+    searches = searches or {}
     # Decide on the columns first. Optional columns appear only if some item needs them.
     fixed_columns = [*FIRST_COLUMNS, "row", "question", "choices", "answer", "also_right", "metric"]
     is_used = {
@@ -198,6 +204,7 @@ def list_rows(
     answer_columns = {model: _name_answer_columns(items, model) for model in models}
     taken_names = {*fixed_columns, *(f"{model}_score" for model in models)}
     taken_names.update(name for names in answer_columns.values() for name in names)
+    taken_names.update(f"{model}_{suffix}" for model in searches for suffix in _SEEN_SUFFIXES)
     user_columns = _name_other_columns(items, taken_names)
     for item in items:
         cells = {
@@ -216,12 +223,22 @@ def list_rows(
             row.update(dict.fromkeys(names))  # an item with fewer samples leaves the other columns empty
             row.update(zip(names, answer.texts, strict=False))
             row[f"{model}_score"] = answer.score
+            if model in searches:
+                row |= _describe_seen(item, model, searches[model])
         user_cells = {name: item.columns.get(source) for source, name in user_columns.items()}
         # Tell the writer which cells were read as strings from a CSV or Excel file.
         sheet_columns: tuple[str, ...] = ()
         if item.is_from_sheet:
             sheet_columns = tuple(name for name, cell in user_cells.items() if isinstance(cell, str))
         yield row | user_cells, RowLayout(columns=sheet_columns, source="csv" if sheet_columns else "")
+
+
+def _describe_seen(item: ScoredItem, model: str, search: ModelSearch) -> dict[str, Any]:
+    """Return the cells that say whether and where a model has seen an item."""
+    seen = search.find_seen(item.task, item.id)
+    place = (seen.document, seen.file, seen.job) if seen else (None, None, None)
+    cells = (search.is_seen(item.task, item.id), *place, search.explain_unknown(item.task, item.id) or None)
+    return {f"{model}_{suffix}": cell for suffix, cell in zip(_SEEN_SUFFIXES, cells, strict=True)}
 
 
 def _name_answer_columns(items: Sequence[ScoredItem], model: str) -> list[str]:

@@ -23,6 +23,8 @@ from tokenmill.evaluation.analysis import confusions, score_table, scorecard, st
 from tokenmill.evaluation.analysis.comparison import Comparison, compare_models, dump_comparison
 from tokenmill.evaluation.analysis.scorecard import benchmarks_of, percent, primary_score
 from tokenmill.evaluation.analysis.signal import check_comparable
+from tokenmill.evaluation.clean import table as clean_table
+from tokenmill.evaluation.clean.records import read_searches
 from tokenmill.evaluation.metrics import Estimate, Record, mean_of
 from tokenmill.evaluation.results import read_details, read_header
 from tokenmill.evaluation.uncertainty import extreme_interval, interval
@@ -97,6 +99,8 @@ class LeaderboardConfig:
     """For each model whose inputs hold several checkpoints, the ``model.name`` of the results to use."""
     curves: Mapping[str, tuple[str, ...]] | None = added(None)
     """For each training run, the models that are its checkpoints. Their scores are plotted by step."""
+    clean_scores: str = added("")
+    """The input with the models' scores on unseen items, which the HTML page then shows too."""
 
     def __post_init__(self) -> None:
         if (self.brief or self.note) and not self.columns:
@@ -135,7 +139,8 @@ class LeaderboardEntry:
 def _list_ports(config: LeaderboardConfig) -> Ports:
     results = [source for sources in config.sources.values() for source in sources] or ["results"]
     details = [source for sources in (config.details or {}).values() for source in sources]
-    return Ports(needs=tuple(dict.fromkeys([*results, *details])), gives=("leaderboard",))
+    clean_scores = [config.clean_scores] if config.clean_scores else []
+    return Ports(needs=tuple(dict.fromkeys([*results, *details, *clean_scores])), gives=("leaderboard",))
 
 
 @role("leaderboard")
@@ -159,8 +164,9 @@ def run(config: LeaderboardConfig, task: Task) -> None:
             file.write(dump_comparison(comparison))
     with task.output("leaderboard/leaderboard.json") as file:
         file.write(storage.dump_json(plain(board), indent=1))
+    searches = read_searches(task.inputs(config.clean_scores)[0].url) if config.clean_scores else {}
     with task.output("leaderboard/index.html") as file:
-        file.write(page(board, config, results, comparison).encode())
+        file.write(page(board, config, results, comparison, searches).encode())
     if board and not config.brief:
         columns, cells = table_of(board)
         task.report.table(shorten_title(config.title), columns=columns, rows=cells)
@@ -367,6 +373,7 @@ def page(
     config: LeaderboardConfig,
     results: scorecard.Models | None = None,
     comparison: Comparison | None = None,
+    searches: clean_table.Searches | None = None,
 ) -> Html:
     """Return the leaderboard as an HTML page. With ``results``, the page also has the scorecard."""
     benchmarks = sorted({name for entry in board for name in entry.scores})
@@ -382,6 +389,7 @@ def page(
             join(tag("p.quiet", note), tag("div.scroll", table)) if board else Html(),
         ),
         score_table.build_sections(results, comparison or Comparison(), config.fixes) if results else Html(),
+        clean_table.build_section(searches or {}),
         card(step_curves.TITLE, figure_grid(curves.figures)),
         _SCRIPT,
     ]
