@@ -1,7 +1,7 @@
 # Data: Near-duplicate removal with MinHash, for any documents
 #
-# Keeps one of each group of similar documents, and changes no text (docs/reference/deduplication.md). The defaults
-# are FineWeb's: word 5-grams in 14 bands of 8 hashes, which match from a Jaccard similarity of about 0.75.
+# Drops a document if a kept one is similar enough, and changes no text (docs/reference/deduplication.md). MinHash
+# proposes candidates, and their word 5-grams must then have a Jaccard similarity of at least 0.75.
 #
 #     tokenmill run dedup --data DOCUMENTS
 #
@@ -16,7 +16,7 @@ inputs:
   earlier: []
 
 options:
-  - {name: threshold, key: jobs.signatures.config.threshold, help: Jaccard similarity for which the bands are chosen.}
+  - {name: threshold, key: jobs.signatures.config.threshold, help: Jaccard similarity from which documents are duplicates.}
   - text-column
 
 jobs:

@@ -43,10 +43,11 @@ jobs:
 
   # MinHash over all dumps and before the filters: word 5-grams, 14 bands of 8 hashes. The document that stays
   # has the size of its cluster in its metadata.
+  # check: false is the paper's rule: documents that share a band form a cluster, without a comparison of their texts.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: language.documents}
-    config: {ngram_words: 5, num_bands: 14, rows_per_band: 8}
+    config: {ngram_words: 5, num_bands: 14, rows_per_band: 8, check: false}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}

@@ -38,9 +38,11 @@ jobs:
         - {kind: c4_quality, terminal_punctuation: false}
         - {kind: fineweb_quality}
     sharding: {over: source}
+  # check: false is the papers' rule: documents that share a band form a cluster, without a comparison of their texts.
   first_signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: first_filter.documents}
+    config: {check: false}
   first_buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: first_signatures.signatures}
@@ -66,6 +68,7 @@ jobs:
   second_signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: second_filter.documents}
+    config: {check: false}
   second_buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: second_signatures.signatures, index: first_index.index}

@@ -54,10 +54,11 @@ jobs:
         - {kind: web_lines, max_flagged_share: 0.05}
 
   # Section 3.3 and appendix G.3.1: 9,000 hashes of 5-grams in 450 buckets of 20.
+  # check: false is the paper's rule: documents that share a band form a cluster, without a comparison of their texts.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: filter.documents}
-    config: {ngram_words: 5, num_bands: 450, rows_per_band: 20}
+    config: {ngram_words: 5, num_bands: 450, rows_per_band: 20, check: false}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}

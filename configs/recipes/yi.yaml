@@ -91,9 +91,11 @@ jobs:
     entry: tokenmill.data.dedup.lines.run_filter
     inputs: {documents: learned.documents, repeats: line_repeats.repeats}
     sharding: {over: documents}
+  # check: false is the paper's rule: documents that share a band form a cluster, without a comparison of their texts.
   signatures:
     entry: tokenmill.data.dedup.minhash.run_signatures
     inputs: {documents: paragraphs.documents}
+    config: {check: false}
   buckets:
     entry: tokenmill.data.dedup.minhash.run_buckets
     inputs: {signatures: signatures.signatures}

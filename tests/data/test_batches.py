@@ -19,7 +19,7 @@ from tokenmill.data.column_lines import dump_columns
 from tokenmill.data.dedup import signing
 from tokenmill.data.dedup.drop import DropDuplicates
 from tokenmill.data.dedup.minhash import MinHasher
-from tokenmill.data.dedup.order import _hash_names, hash_contents, hash_name
+from tokenmill.data.dedup.order import hash_contents, hash_name, hash_names
 from tokenmill.data.dedup.signing import _order_stably
 from tokenmill.data.document import Document, to_line
 from tokenmill.data.document_columns import DocumentColumns
@@ -166,7 +166,7 @@ def test_columns_are_serialised_like_single_documents(layout, urls):
 @pytest.mark.parametrize("odd_id", ["é\ud83d", "a\0b"])
 def test_names_of_a_batch_get_the_hashes_of_single_names(odd_id):
     documents = [Document("", ""), Document(odd_id, "", "http://a.test"), Document("b", "")]
-    assert _hash_names(documents)[:, 0].tolist() == list(map(hash_name, documents))
+    assert hash_names(documents)[:, 0].tolist() == list(map(hash_name, documents))
 
 
 def test_hashes_of_packed_texts_equal_those_of_hashlib():

@@ -24,6 +24,8 @@ from tokenmill.run_folder.jobs.ports import RESUME_INPUT
 
 ROBOTS_JOBS = ("robots_records", "robots_index")
 """The jobs that the input ``robots_txt`` adds. Their pass runs after the others that add jobs."""
+CHECK_JOBS = ("_ngrams", "_matches", "_earlier_links")
+"""The endings of the names of the jobs that check duplicates. They are added after the robots.txt jobs."""
 RECIPE_KEYS = (
     "name",
     "inputs",
@@ -68,15 +70,19 @@ def apply_overrides(
     return yaml_values.override(values, ready), pending
 
 
-def apply_pending_overrides(draft: RecipeDraft, later: Sequence[str] = ROBOTS_JOBS) -> RecipeDraft:
+def apply_pending_overrides(
+    draft: RecipeDraft, later: tuple[str, ...] = ROBOTS_JOBS + CHECK_JOBS
+) -> RecipeDraft:
     """Apply the overrides of the jobs that ``benchmarks``, a sampler or a list of inputs has added.
 
-    The overrides of the jobs named in ``later`` stay pending.
+    The overrides of the jobs whose names end in one of ``later`` stay pending.
 
     Raises:
         ConfigError: an override names a job that still does not exist.
     """
-    still_pending = tuple(override for override in draft.pending_overrides if override.path[1] in later)
+    still_pending = tuple(
+        override for override in draft.pending_overrides if str(override.path[1]).endswith(later)
+    )
     ready = [override for override in draft.pending_overrides if override not in still_pending]
     if not ready:
         return draft
@@ -207,7 +213,7 @@ def _may_name_added_job(path: config_values.Path, mapping: Mapping[str, Any]) ->
     if not is_unknown_job:
         return False
     name = str(path[1])
-    is_added = name.endswith(SAMPLER_JOB) or name in ROBOTS_JOBS or may_be_added_for_list(name)
+    is_added = name.endswith((SAMPLER_JOB, *CHECK_JOBS)) or name in ROBOTS_JOBS or may_be_added_for_list(name)
     return is_added or "benchmarks" in mapping
 
 

@@ -13,7 +13,7 @@ from tokenmill.errors import ConfigError
 from tokenmill.executors.references.finder import input_url
 from tokenmill.executors.references.robots_records import find_robots_records
 from tokenmill.recipes.draft import RecipeDraft, paths_of
-from tokenmill.recipes.overrides import ROBOTS_JOBS, apply_pending_overrides
+from tokenmill.recipes.overrides import CHECK_JOBS, ROBOTS_JOBS, apply_pending_overrides
 from tokenmill.run_folder.jobs.job import Job
 
 ROBOTS_INPUT = "robots_txt"
@@ -29,7 +29,7 @@ def add_robots_jobs(draft: RecipeDraft) -> RecipeDraft:
     Raises:
         ConfigError: records are given and no job can use them, or ``more_crawlers`` is set without records.
     """
-    return apply_pending_overrides(_with_crawlers(_with_robots_jobs(draft)), later=())
+    return apply_pending_overrides(_with_crawlers(_with_robots_jobs(draft)), later=CHECK_JOBS)
 
 
 def _with_crawlers(draft: RecipeDraft) -> RecipeDraft:

@@ -131,6 +131,14 @@ def _continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     return continue_earlier_runs(draft)
 
 
+def _add_duplicate_checks(draft: RecipeDraft) -> RecipeDraft:
+    if any(draft.is_built_in_for(job, "dedup_filter") for job in draft.jobs):
+        from tokenmill.recipes.corpus.duplicate_check import add_duplicate_checks
+
+        draft = add_duplicate_checks(draft)
+    return apply_pending_overrides(draft, later=())
+
+
 def _complete_evaluation_jobs(draft: RecipeDraft) -> RecipeDraft:
     if draft.benchmarks is not None or not draft.need_inputs:  # the section completes its own jobs
         return draft
@@ -175,7 +183,7 @@ RESOLVE_INPUTS = LoadingStage(
 EXPAND_SECTIONS = LoadingStage("expand sections", (connect_filter_job, _add_benchmark_jobs, add_sampler_jobs))
 
 # Overrides of the file's own jobs were applied when the file was read. This stage applies those that name a
-# job that has been added since. Only the overrides of the robots.txt jobs wait longer, for `add_robots_jobs`.
+# job that has been added since. Only those of the robots.txt jobs and the duplicate check wait longer.
 APPLY_OVERRIDES = LoadingStage("apply overrides", (apply_pending_overrides,))
 
 # This stage follows the overrides, which may replace a seed, a list of blocks or a whole config. It precedes
@@ -222,6 +230,8 @@ ADD_JOBS = LoadingStage(
         add_robots_jobs,
         # The search for robots.txt needs the crawl as it was given, so earlier runs are considered after it.
         _continue_earlier_runs,
+        # The check takes the final options of the signatures, some of which come from earlier runs.
+        _add_duplicate_checks,
         # The model of a block becomes a recipe input here, so that the next pass resolves its name too.
         import_encoders,
         # Hub names must be resolved before any pass lists the files of a model or a tokenizer.

@@ -211,7 +211,7 @@ def _list_gaps(findings: ScanResult, file: RunFile) -> Iterator[tuple[str, int]]
     if file.content in (None, "weights", "tokenizer", "numbers") or not file.num_bytes:
         return
     files = findings.files
-    if file.port == derived.RELEASED_PORTS.get(files.jobs[file.job].job.kind.role):
+    if file.port in derived.RELEASED_PORTS.get(files.jobs[file.job].job.kind.role, ()):
         return  # the removal deletes this output, unless its input has proved clean
     if file.path.endswith(".bin") and f"{file.path.removesuffix('.bin')}.idx" in files.files:
         return

@@ -9,7 +9,8 @@ MinHash (``minhash``) and exact hashes of contents or URLs (``exact``) differ on
 ``signing`` computes and ``signatures`` stores. ``buckets`` finds the pairs of documents that match.
 ``clusters`` joins the pairs into connected ``components``, and picks the *survivor* of each cluster, the one
 document that is kept (``survivors``, ``order``). Very many documents are clustered range by range
-(``sweeps``) or by several shards. ``drop`` then filters the documents.
+(``sweeps``) or by several shards. The clusters of MinHash are only candidates, whose texts the package
+``check`` compares. ``drop`` then filters the documents.
 
 A *gang* is a job whose tasks run at the same time and communicate. The module ``gang`` runs all steps but
 the filter in the memory of one such job. ``workloads`` has the cost estimates of all jobs.

@@ -277,6 +277,6 @@ def check_index(settings: int, index: tuple[Piece, ...]) -> None:
                 expected=f"{settings:016x}",
                 got=f"{index_settings:016x}",
                 fix="make the signatures with the settings of the index (numbers_alike: true for an index "
-                "that treats all numbers as equal; hash_bits: 32 or 64, as in the job that made it); "
+                "that treats all numbers as equal; hash_bits and exact_words as in the job that made it); "
                 "or build a new index",
             )

@@ -27,14 +27,14 @@ NUMBERS = 2
 """Flag in stored files: numbers were distinguished. Without it, all numbers were treated as equal."""
 
 # Scripts without spaces: few characters (Thai, Lao, Tibetan, Burmese, Khmer) or many (Chinese, Japanese).
-_SMALL_ALPHABETS = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"
-_IDEOGRAPHS = "\u3005-\u3007\u3041-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
-_CHARACTER = lazy_pattern(f"([{_IDEOGRAPHS}])")
-_TRIGRAM = lazy_pattern(f"[{_SMALL_ALPHABETS}](?=([{_SMALL_ALPHABETS}]?[{_SMALL_ALPHABETS}]?))")
+SMALL_ALPHABETS = "\u0e00-\u0fff\u1000-\u109f\u1780-\u17ff"
+IDEOGRAPHS = "\u3005-\u3007\u3041-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
+_CHARACTER = lazy_pattern(f"([{IDEOGRAPHS}])")
+_TRIGRAM = lazy_pattern(f"[{SMALL_ALPHABETS}](?=([{SMALL_ALPHABETS}]?[{SMALL_ALPHABETS}]?))")
 # A sentence ends at a terminator, at a line end after such a script, or at a space after Thai or Lao.
 _SENTENCE_END = lazy_pattern(
     "[。！？｡។៕။།༎]+[」』）”’》〉】]*|[.!?]+(?=\\s)"
-    f"|(?<=[{_SMALL_ALPHABETS}{_IDEOGRAPHS}])(?=\n)|(?<=[\u0e00-\u0eff])(?=\\s)"
+    f"|(?<=[{SMALL_ALPHABETS}{IDEOGRAPHS}])(?=\n)|(?<=[\u0e00-\u0eff])(?=\\s)"
 )
 MIN_UNSPACED_SHARE = 10
 """A text counts as a script without spaces if it has more than one such character per this many bytes."""

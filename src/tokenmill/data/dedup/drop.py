@@ -1,8 +1,8 @@
 """The last job of deduplication, which drops the duplicates and reports examples.
 
 It reads the original documents again, together with the clusters. Of each cluster it keeps only the
-*survivor* that the clustering job has chosen. Documents are identified by their keys, which are positions in
-the input.
+*survivor* that the clustering job, or the check after it, has chosen. Documents are identified by their keys,
+which are positions in the input.
 """
 
 import bisect
@@ -13,20 +13,23 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from tokenmill.config.values import added
 from tokenmill.data.batches import Batch
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.block_report import excerpt
 from tokenmill.data.block_runner import run_blocks
 from tokenmill.data.column_bypass import ColumnFilter, RowVerdict
 from tokenmill.data.dedup import lines, workloads
+from tokenmill.data.dedup.check.records import SIMILARITY_SCALE, decode_id, read_records
 from tokenmill.data.dedup.order import list_keys
 from tokenmill.data.dedup.signatures import Rows
 from tokenmill.data.dedup.survivors import EARLIER, SIZE, SURVIVES, Marks
-from tokenmill.data.dedup.tables import rows_of_files
+from tokenmill.data.dedup.tables import list_key_ranges, rows_of_files
 from tokenmill.data.document import Document
 from tokenmill.data.document_columns import DocumentColumns
-from tokenmill.data.packed_texts import list_lengths
+from tokenmill.data.packed_texts import PackedTexts, list_lengths
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.writers import WriterConfig
 from tokenmill.run_folder.jobs.job import Task
@@ -51,6 +54,8 @@ class DuplicateFilterConfig:
     """Name of the input with the clusters."""
     writer: WriterConfig = field(default_factory=WriterConfig)
     """Output ports and format."""
+    is_checked: bool = added(False)
+    """Whether the clusters are the ``matches`` of the check. The recipe sets it when it adds the check."""
 
 
 @role("dedup_filter")
@@ -64,7 +69,13 @@ class DuplicateFilterConfig:
 def run_filter(config: DuplicateFilterConfig, task: Task) -> None:
     """Drop the duplicates, keeping each cluster's survivor and all documents in no cluster."""
     pieces = pieces_of(task, config.clusters)
-    block = DropDuplicates(rows_of_files("clusters", 3, pieces, pieces_of(task, config.reader.input)))
+    documents = pieces_of(task, config.reader.input)
+    if config.is_checked:
+        matches = read_records("matches", pieces, list_key_ranges(documents))
+        matches = matches.take(np.argsort(matches.rows[:, 0]))
+        block = DropDuplicates(matches.rows, matches.strings[0])
+    else:
+        block = DropDuplicates(rows_of_files("clusters", 3, pieces, documents))
     run_blocks(task, [block], reader=config.reader, writer=config.writer, selects_rows=True)
     block.show(task.report)
 
@@ -74,14 +85,16 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
 
     Args:
         rows: [members, 3], sorted by key. Each row has a document's key, its cluster, and the cluster's size
-            combined with flags.
+            combined with flags. After the check, a fourth column has the similarity with the survivor.
+        survivor_ids: after the check, the id of each row's survivor. It is empty if that id is unknown.
     """
 
-    annotated_keys = ("cluster_id", "cluster_size")
+    annotated_keys = ("cluster_id", "cluster_size", "duplicate_of", "duplicate_similarity")
 
-    def __init__(self, rows: Rows) -> None:
+    def __init__(self, rows: Rows, survivor_ids: PackedTexts | None = None) -> None:
         super().__init__("dedup")
         self._rows = rows
+        self._survivor_ids = survivor_ids
         self._keys = np.ascontiguousarray(rows[:, 0], np.uint64)
         self._kept: dict[int, str] = {}  # cluster -> excerpt of its survivor
         self._waiting: dict[int, str] = {}  # cluster -> excerpt of a dropped member
@@ -106,20 +119,21 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
                 self.tally.event("rows_without_text", num_empty)
         is_member, members = self._find_members(list_keys(rows))
         verdicts = []
-        for row, cluster, size_and_flags in zip(
-            np.flatnonzero(is_member).tolist(), members[:, 1].tolist(), members[:, 2].tolist(), strict=True
+        for row, member, values in zip(
+            np.flatnonzero(is_member).tolist(), members.tolist(), self._rows[members].tolist(), strict=True
         ):
-            annotations, reason = self._judge_member(cluster, size_and_flags, rows.urls[row])
+            cluster = values[1]
+            annotations, reason = self._judge_member(member, values, rows.urls[row])
             if self._needs_excerpt(cluster, reason):
                 self._remember(cluster, reason, Document(rows.ids[row], rows.texts[row], rows.urls[row]))
             verdicts.append(RowVerdict(row, annotations, reason))
         return verdicts
 
-    def _find_members(self, keys: Rows) -> tuple[Marks, Rows]:
-        """Return a mask of the keys that are in a cluster, and their rows of the clusters' table."""
+    def _find_members(self, keys: Rows) -> tuple[Marks, NDArray[np.intp]]:
+        """Return a mask of the keys that are in a cluster, and their indices in the clusters' table."""
         ends = self._keys.searchsorted(keys, "right")
         is_member = self._keys.searchsorted(keys, "left") < ends
-        return is_member, self._rows[ends[is_member] - 1]
+        return is_member, ends[is_member] - 1
 
     def _count(self, documents: Iterable[Document]) -> None:
         """Count documents by domain, and count those that are unchanged rows of the user's table."""
@@ -140,20 +154,30 @@ class DropDuplicates(ColumnFilter, takes_batches=True):
         row = bisect.bisect_right(keys, document.key) - 1
         if row < 0 or keys[row] != document.key:
             return None
-        _, cluster, size_and_flags = self._rows[row].tolist()
-        annotations, reason = self._judge_member(cluster, size_and_flags, document.url)
+        values = self._rows[row].tolist()
+        cluster = values[1]
+        annotations, reason = self._judge_member(row, values, document.url)
         document.annotate(annotations)
         if self._needs_excerpt(cluster, reason):
             self._remember(cluster, reason, document)
         return reason
 
-    def _judge_member(self, cluster: int, size_and_flags: int, url: str) -> tuple[dict[str, Any], str | None]:
-        """Count a cluster's member, and return its annotations and its drop reason, if any."""
+    def _judge_member(self, index: int, values: list[int], url: str) -> tuple[dict[str, Any], str | None]:
+        """Count a cluster's member, and return its annotations and its drop reason, if any.
+
+        ``values`` is the member's row of the clusters' table, and ``index`` is the index of that row.
+        """
+        cluster = values[1]
+        size_and_flags = values[2]
         size = size_and_flags & SIZE
         annotations = {"cluster_id": f"{cluster:016x}", "cluster_size": size}
         if size_and_flags & SURVIVES:
             self._sizes[size] = self._sizes.get(size, 0) + 1
             return annotations, None
+        if self._survivor_ids is not None:
+            if survivor_id := decode_id(self._survivor_ids, index):
+                annotations["duplicate_of"] = survivor_id
+            annotations["duplicate_similarity"] = values[3] / SIMILARITY_SCALE
         self._dropped_by_domain[domain_of(url) if url else _NO_DOMAIN] += 1
         return annotations, "duplicate_of_earlier" if size_and_flags & EARLIER else "duplicate"
 

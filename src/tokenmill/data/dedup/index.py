@@ -1,7 +1,8 @@
 """The job that builds an index for incremental deduplication: signatures without their documents.
 
-A later run passes it to ``buckets`` or ``gang``. A cluster of new documents is dropped entirely if any of
-them matches the index; earlier outputs never change.
+A later run passes it to ``buckets`` or ``gang``, and earlier outputs never change. The check drops a new
+document if the index has enough of its bands. The rest of this text describes a run without the check, which
+drops a whole cluster of new documents if any of them matches the index.
 
 Running A, then B with A's index, keeps what A alone keeps, plus one document of each cluster of a joint run
 that contains nothing from A. That is exact with ``scope: all``. With ``scope: survivors`` only matches with
@@ -10,7 +11,7 @@ a joint run would keep one of them; here both remain.
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -18,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tokenmill import storage
+from tokenmill.config.values import added
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import (
@@ -30,7 +32,9 @@ from tokenmill.data.dedup.buckets import (
     rows_of,
     sort_distinct,
 )
-from tokenmill.data.dedup.signatures import Band, SignatureFiles, Signatures, write_signatures
+from tokenmill.data.dedup.check.records import read_records
+from tokenmill.data.dedup.signatures import KEY, Band, Ids, SignatureFiles, Signatures, write_signatures
+from tokenmill.data.dedup.survivors import SURVIVES
 from tokenmill.data.dedup.tables import TableFile
 from tokenmill.errors import ConfigError
 from tokenmill.run_folder.jobs.job import Piece, Task
@@ -55,6 +59,8 @@ class DedupIndexConfig:
     """Index the hashes of survivors only, or of all documents."""
     memory_bytes: int = 1_000_000_000
     """Memory for hashes, in bytes. A shard that needs more is processed in several steps."""
+    is_checked: bool = added(False)
+    """Whether ``leaving`` has the ``matches`` of the check. The recipe sets it when it adds the check."""
 
 
 def _ports(config: DedupIndexConfig) -> Ports:
@@ -87,7 +93,8 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
     check_index(source.settings, index)
     system_prompts = check_system_prompts(source.system_prompts, index)
     leaving = pieces_of(task, config.leaving) if signatures and config.scope == "survivors" else ()
-    dropped = _dropped_bits(leaving, source.numbering.total)
+    numbers = _read_checked(leaving, source) if config.is_checked else _read_leaving(leaving)
+    dropped = _dropped_bits(numbers, source.numbering.total)
     per_band: list[list[Band]] = [[] for _ in range(source.num_bands)]
     # Size the steps by the new signatures alone. Every step opens all files, so counting the earlier index
     # too would make the files opened grow with the square of the crawls. Its rows are held until the output
@@ -116,13 +123,26 @@ def run_index(config: DedupIndexConfig, task: Task) -> None:
     task.counters.add("index/hashes", sum(len(band.hashes) for band in bands))
 
 
-def _dropped_bits(leaving: Sequence[Piece], total: int) -> Bits:
-    """Return a bitmap with a set bit for each dropped document, in little-endian bit order."""
-    bits = np.zeros(-(-total // 8), np.uint8)
+def _read_leaving(leaving: Sequence[Piece]) -> Iterator[Ids]:
+    """Yield the numbers of the documents that the clustering job has dropped, in blocks."""
     for piece in leaving:
         with storage.open_input(piece.url) as file:
-            for block in TableFile(file, "leaving", piece.url).blocks(_BLOCK_ROWS):
-                np.bitwise_or.at(bits, block[:, 0] >> 3, (1 << (block[:, 0] & 7)).astype(np.uint8))
+            yield from (block[:, 0] for block in TableFile(file, "leaving", piece.url).blocks(_BLOCK_ROWS))
+
+
+def _read_checked(matches: Sequence[Piece], signatures: SignatureFiles) -> Iterator[Ids]:
+    """Yield the numbers of the documents that the check has dropped, in blocks."""
+    for first, documents in signatures.documents(0, signatures.numbering.total):
+        keys = documents[:, KEY]
+        rows = read_records("matches", matches, [(int(keys[0]), int(keys[-1]) + 1)]).rows
+        yield first + np.searchsorted(keys, rows[rows[:, 2] < SURVIVES, 0])
+
+
+def _dropped_bits(blocks: Iterable[Ids], total: int) -> Bits:
+    """Return a bitmap with a set bit for each dropped document, in little-endian bit order."""
+    bits = np.zeros(-(-total // 8), np.uint8)
+    for numbers in blocks:
+        np.bitwise_or.at(bits, numbers >> 3, (1 << (numbers & 7)).astype(np.uint8))
     return bits
 
 

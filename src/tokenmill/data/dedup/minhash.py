@@ -5,10 +5,10 @@
 A document's signature has one number for each of many hash functions: the smallest hash of its word n-grams.
 Two documents agree in such a number with probability J, the Jaccard similarity of their n-grams. The
 signature is cut into ``num_bands`` bands of ``rows_per_band`` numbers. Two documents that agree in a whole
-band become a pair of duplicates, which has the probability ``1 - (1 - J ** rows_per_band) ** num_bands``.
+band become a pair of candidates, which has the probability ``1 - (1 - J ** rows_per_band) ** num_bands``.
 
-    run_signatures ──> run_buckets ──> run_clusters ──────> run_filter
-    hashes the bands   finds pairs     joins the pairs      keeps one document of each cluster
+    run_signatures ──> run_buckets ──> run_clusters ──> the package ``check`` ──> run_filter
+    hashes the bands   finds pairs     joins the pairs  compares the texts        drops the duplicates
 
 ``run_together`` does the first three jobs in the memory of one *gang*, a job whose tasks run at the same time
 and communicate. ``run_index`` stores band hashes as an index, against which a later corpus is deduplicated.
@@ -32,6 +32,7 @@ from tokenmill.config.values import added, check_range
 from tokenmill.data.block_inputs import pieces_of
 from tokenmill.data.dedup import workloads
 from tokenmill.data.dedup.buckets import run_buckets, settings_of
+from tokenmill.data.dedup.check.words import sign_words, split_words
 from tokenmill.data.dedup.clusters import run_clusters
 from tokenmill.data.dedup.compared import compared_words
 from tokenmill.data.dedup.drop import run_filter
@@ -46,6 +47,7 @@ from tokenmill.data.document_columns import DocumentColumns
 from tokenmill.data.packed_texts import PackedTexts
 from tokenmill.data.readers import ReaderConfig
 from tokenmill.data.source_files.headers import strip_licence_header
+from tokenmill.data.text.plain import encode_plain_forms
 from tokenmill.data.words import lexicon_of
 from tokenmill.data.words.characters import folding_table
 from tokenmill.data.words.hashes import BLANKS, Hashes
@@ -59,6 +61,8 @@ _UINT64_MASK = (1 << 64) - 1
 _MIN_ROWS_FOR_32_BITS = 4
 """Bands of fewer rows use 64-bit functions, since long texts can agree in a few 32-bit minima by chance."""
 _HASH_BITS: tuple[Literal[32, 64], ...] = (32, 64)
+_PROBABILITY_AT_THRESHOLD = 0.77
+"""The share of the pairs that FineWeb's bands find at the similarity that it aims at, 0.75."""
 _LANGUAGE_COLUMNS = ("language", "metadata")
 """The columns of ``DocumentColumns.metadata`` that may name a document's language."""
 
@@ -72,25 +76,26 @@ class SignaturesConfig:
     ngram_words: int = 5
     """Number of words in an n-gram."""
     num_bands: int = 14
-    """Number of bands. Two documents are duplicates if they agree in at least one band."""
+    """Number of bands. Two documents are candidates if they agree in at least one band."""
     rows_per_band: int = 8
     """Number of hash functions in each band."""
     threshold: float = 0.0
-    """If not 0, choose the bands and rows that best fit this Jaccard similarity.
+    """The Jaccard similarity from which documents are duplicates. With 0, it follows from the bands.
 
-    At most ``num_bands * rows_per_band`` hash functions are then used.
+    Otherwise the bands and rows are chosen to fit it, with at most ``num_bands * rows_per_band`` hash
+    functions.
     """
     false_positive_weight: float = 0.5
-    """With ``threshold``, the weight of false positives against false negatives, from 0 to 1."""
+    """With ``threshold``, the weight of false positives against false negatives, from 0 to 1.
+
+    With ``check``, a false positive only costs time, so recipes set 0.05.
+    """
     seed: int = 1
     """Seed of the hash functions."""
     priority: PriorityConfig = field(default_factory=PriorityConfig)
     """The rule that chooses which document of a cluster is kept."""
     numbers_alike: bool = added(False)
-    """Treat all numbers as equal in every text, as the papers do.
-
-    If false, numbers are distinguished in texts such as tables, where at least one word in ten is a number.
-    """
+    """Treat all numbers as equal in every text, as the papers do."""
     skip_licence_headers: bool = added(False)
     """Ignore the licence paragraphs in a source file's top comments. They stay in the file's text."""
     save_signatures: bool = added(False)
@@ -100,6 +105,18 @@ class SignaturesConfig:
 
     A band's hash always has 64 bits, and so have the functions in bands of fewer than four rows. With
     ``--earlier``, the recipe takes the width of the earlier runs.
+    """
+
+    check: bool = added(True)
+    """Let the recipe compare the candidates' texts, and drop a document only if a kept one is similar enough.
+
+    If false, one document of each cluster of candidates is kept, as in the papers.
+    """
+    exact_words: bool = added(False)
+    """Let numbers, operators and diacritics count in the signatures, as they do in the check.
+
+    If false, only the numbers of texts such as tables count, where at least one word in ten is a number. With
+    ``check``, recipes set it, unless earlier signatures were made without it.
     """
 
     def __post_init__(self) -> None:
@@ -145,15 +162,15 @@ def run_together(config: SignaturesConfig, task: Task) -> None:
 
 
 def _choose_hasher(config: SignaturesConfig, index: Sequence[Piece]) -> "MinHasher":
-    """Return the config's hasher, with the ``hash_bits`` and ``numbers_alike`` of the index if there is one.
+    """Return the config's hasher, with the width and the normalization of the index if there is one.
 
     Hashes are comparable only under equal settings. The gang refuses an index that differs in other settings.
     """
     if not index:
         return MinHasher(config)
     index_settings = set(map(settings_of, index))
-    for numbers_alike, hash_bits in itertools.product((config.numbers_alike, True), _HASH_BITS):
-        hasher = MinHasher(replace(config, numbers_alike=numbers_alike, hash_bits=hash_bits))
+    for alike, bits, exact in itertools.product((config.numbers_alike, True), _HASH_BITS, (False, True)):
+        hasher = MinHasher(replace(config, numbers_alike=alike, hash_bits=bits, exact_words=exact))
         if index_settings == {hasher.settings}:
             return hasher
     return MinHasher(config)
@@ -180,6 +197,8 @@ class MinHasher:
             labels.append("numbers of tables")
         if config.skip_licence_headers:
             labels.append("no licence headers")
+        if config.exact_words:
+            labels.append("exact words")
         if config.hash_bits == 32 and rows_per_band >= _MIN_ROWS_FOR_32_BITS:
             labels.append("32 bits")
             self._functions = np.array([choose_multipliers_32(config)], np.uint64)
@@ -194,6 +213,8 @@ class MinHasher:
 
         ``text_hash`` is part of the protocol, and only exact deduplication uses it.
         """
+        if self._config.exact_words:
+            return bool(self._hash_exact_words(encode_plain_forms([document]), row[np.newaxis])[0])
         words = self._hash_words(document)
         if len(words) == 0:
             return False
@@ -217,10 +238,12 @@ class MinHasher:
         return compared_words(document, numbers=True)
 
     def hash_batch(self, documents: Sequence[Document], texts: PackedTexts, out: Rows) -> NDArray[np.bool_]:
-        """Hash all documents of ordinary prose in one kernel call, and return a mask of those documents.
+        """Hash the documents that one kernel call can handle, and return a mask of those documents.
 
         ``texts`` has the documents' texts, without gaps. ``out`` is their part of the output table.
         """
+        if self._config.exact_words:
+            return self._hash_exact_words(texts, out)
         if self._config.skip_licence_headers:  # only `hash` strips the headers
             return np.zeros(len(documents), np.bool_)
         n = self._config.ngram_words
@@ -231,6 +254,15 @@ class MinHasher:
             if "language" in document.metadata and lexicon_of(document).segment is not None:
                 is_hashed[index] = False  # its language needs a word segmenter, which the kernel lacks
         return is_hashed
+
+    def _hash_exact_words(self, texts: PackedTexts, out: Rows) -> NDArray[np.bool_]:
+        """Write the band hashes of all texts that are not blank, and return a mask of those texts."""
+        config = self._config
+        words = split_words(
+            texts, numbers_alike=config.numbers_alike, skip_licence_headers=config.skip_licence_headers
+        )
+        sign_words(words.hashes, words.ends, config.ngram_words, self._functions, out)
+        return np.diff(words.ends, prepend=0) > 0
 
 
 def hash_functions(config: SignaturesConfig) -> tuple[Hashes, Hashes]:
@@ -287,6 +319,17 @@ def match_probability(jaccard: float, config: SignaturesConfig) -> float:
     """Return the probability that two documents with the Jaccard similarity ``jaccard`` become a pair."""
     num_bands, rows_per_band = bands_and_rows(config)
     return float(1 - (1 - jaccard**rows_per_band) ** num_bands)
+
+
+def find_threshold(config: SignaturesConfig) -> float:
+    """Return the config's threshold, or else the similarity from which its bands find most pairs.
+
+    >>> find_threshold(SignaturesConfig()), find_threshold(SignaturesConfig(num_bands=5, rows_per_band=20))
+    (0.75, 0.93)
+    """
+    band_probability = 1 - (1 - _PROBABILITY_AT_THRESHOLD) ** (1 / config.num_bands)
+    similarity = round(float(band_probability ** (1 / config.rows_per_band)), 2)
+    return config.threshold or min(max(similarity, 0.01), 0.99)
 
 
 def _plot_match_probability(config: SignaturesConfig, task: Task) -> None:

@@ -109,7 +109,7 @@ def hash_contents(texts: PackedTexts) -> Rows:
     return _hash_all([data[start:end] for start, end in spans], num_words=2)
 
 
-def _hash_names(documents: Sequence[Document]) -> Rows:
+def hash_names(documents: Sequence[Document]) -> Rows:
     """Return a 64-bit hash of each document's id and URL, as an array of shape [documents, 1]."""
     fields = zip(list_field(documents, "id"), list_field(documents, "url"), strict=True)
     names = [f"{document_id}\0{url}".encode("utf-8", "surrogatepass") for document_id, url in fields]
@@ -173,7 +173,7 @@ class SortKeys:
             rows[:, 1] = array("Q", [_LAST if priority is None else priority for priority in priorities])
             num_without_priority = priorities.count(None)
         rows[:, 2] = text_hashes
-        rows[:, 3:] = _hash_names(documents)
+        rows[:, 3:] = hash_names(documents)
         self._rows.frombytes(rows.tobytes())
         self.without_priority += num_without_priority
 

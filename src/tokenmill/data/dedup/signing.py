@@ -93,7 +93,7 @@ def sign_pieces(
     sort_keys = SortKeys(priority)
     ends: list[int] = []
     compares_text = task.job.config.get("by") not in ("id", "url")
-    other_content = _OtherContent(task)
+    other_content = OtherContent(task)
 
     def track_pieces() -> Iterator[Piece]:
         for piece in pieces:
@@ -145,7 +145,7 @@ def _hash_batch(hasher: Hasher, batch: Sequence[Document], hashes: Rows) -> tupl
     return text_hashes, is_hashed
 
 
-class _OtherContent:
+class OtherContent:
     """Makes the hashes of table rows differ if they have other system messages, images or tool calls.
 
     A job that returns the user's table also distinguishes the rows (x, "") and ("", x). In a corpus these

@@ -226,6 +226,11 @@ def _merge_across_ranks(
     adopt(clusters, np.arange(len(away)), answer(world, replies, order))
 
 
+def name_clusters(text_hashes: Rows, name_hashes: Rows) -> Rows:
+    """Return the ids of clusters, given the hashes of their survivors' texts and names."""
+    return text_hashes + name_hashes * np.uint64(_MULTIPLIER)
+
+
 def rows_of(clusters: Clusters, facts: SortKeyBlocks, first: int) -> Iterator[tuple[Ids, Rows]]:
     """Yield, block by block, the numbers of the documents in clusters and their output rows.
 
@@ -240,7 +245,7 @@ def rows_of(clusters: Clusters, facts: SortKeyBlocks, first: int) -> Iterator[tu
         best = clusters.best[indices]
         earlier = clusters.earlier[indices]
         output_rows[:, 0] = rows[members, 0]
-        output_rows[:, 1] = best[:, 1] + best[:, 2] * np.uint64(_MULTIPLIER)
+        output_rows[:, 1] = name_clusters(best[:, 1], best[:, 2])
         # A cluster that matches the index of earlier documents has no survivor.
         survives = (clusters.state[indices, 0] == documents) & ~earlier
         output_rows[:, 2] = clusters.state[indices, 1]

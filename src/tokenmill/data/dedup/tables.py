@@ -194,20 +194,25 @@ def rows_of_files(kind: str, columns: int, tables: Iterable[Piece], documents: I
     The first column of the tables must be a document key.
     """
     parts = [np.empty((0, columns), np.uint64)]
-    files = {document.file_index for document in documents}
-    # Merge consecutive files into one range of keys, which takes one search and one read per table.
-    firsts = sorted(index for index in files if index - 1 not in files)
-    lasts = sorted(index for index in files if index + 1 not in files)
-    spans = [(first_key(first), first_key(last + 1)) for first, last in zip(firsts, lasts, strict=True)]
+    spans = list_key_ranges(documents)
     for piece in tables:
         with storage.open_input(piece.url) as file:
-            parts += _read_keys(TableFile(file, kind, piece.url), spans)
+            parts += read_key_ranges(TableFile(file, kind, piece.url), spans)
     rows = np.concatenate(parts)
     ordered: Rows = rows[np.lexsort((rows[:, 1], rows[:, 0]))]
     return ordered
 
 
-def _read_keys(table: TableFile, spans: Iterable[tuple[int, int]]) -> Iterator[Rows]:
+def list_key_ranges(documents: Iterable[Piece]) -> list[tuple[int, int]]:
+    """Return the half-open ranges of the keys that the files of ``documents`` can have."""
+    files = {document.file_index for document in documents}
+    # Merge consecutive files into one range of keys, which takes one search and one read per table.
+    firsts = sorted(index for index in files if index - 1 not in files)
+    lasts = sorted(index for index in files if index + 1 not in files)
+    return [(first_key(first), first_key(last + 1)) for first, last in zip(firsts, lasts, strict=True)]
+
+
+def read_key_ranges(table: TableFile, spans: Iterable[tuple[int, int]]) -> Iterator[Rows]:
     """Yield the rows of a table whose keys are in the given ranges.
 
     A range outside the table's keys needs no search. That is common if many shards wrote the tables.

@@ -6,6 +6,7 @@ from earlier documents.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
@@ -155,6 +156,31 @@ def clusters(over: str, memory_bytes: int) -> Workload:
         max_shards=1,
         memory_bytes=_PROCESS_BYTES + memory_bytes,
         outputs={"clusters": 0.05, "leaving": 0.005},
+    )
+
+
+def ngrams(over: str) -> Workload:
+    """Workload of storing the n-grams of candidates, if two documents in five are in a cluster."""
+    return _in_memory(over, "ngrams", (60.0, 4.0, 0.6))
+
+
+def matches(over: str, earlier: str) -> Workload:
+    """Workload of comparing the members of clusters."""
+    cost = InputCost(seconds_per_gb=15.0, memory_per_byte=3.0)
+    base = _in_memory(over, "matches", (cost.seconds_per_gb, cost.memory_per_byte, 0.05))
+    return replace(base, other_inputs={earlier: cost})
+
+
+def links(earlier: Sequence[str]) -> Workload:
+    """Workload of linking clusters to earlier documents. Every shard reads all members of such clusters."""
+    return Workload(
+        over="signatures",
+        seconds_per_gb=30.0,
+        max_shards=_MAX_INDEX_SHARDS,
+        memory_bytes=_PROCESS_BYTES + _SHARD_MEMORY_BYTES,
+        memory_per_byte=1.5,
+        outputs={"wanted": 0.1, "bands": 0.1},
+        other_inputs=dict.fromkeys(earlier, InputCost(seconds_per_gb=20.0)),
     )
 
 

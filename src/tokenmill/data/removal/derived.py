@@ -16,13 +16,16 @@ from tokenmill.run_folder.files.paths import has_manifest
 from tokenmill.run_folder.removals import is_merge
 
 RELEASED_PORTS = {
-    "dedup_tables": "suffixes",  # these files contain the documents' text
-    "inspection": "map",  # the map shows the start of each document
-    "tokens_order": "chunks",  # computed from the document lengths before the removal
+    "dedup_tables": ("suffixes", "ngrams", "matches"),  # these files contain the documents' text or ids
+    "inspection": ("map",),  # the map shows the start of each document
+    "tokens_order": ("chunks",),  # computed from the document lengths before the removal
 }
-"""The output (port) that a removal deletes, by the role of the job that wrote it."""
+"""The outputs (ports) that a removal deletes, by the role of the job that wrote them."""
 DEDUP_ROLES = ("minhash", "dedup_buckets", "dedup_tables", "dedup_filter")
-_TABLE_PORTS = ("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats")
+_TABLE_PORTS = (
+    *("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats"),
+    *("ngrams", "matches", "wanted", "bands"),
+)
 """Outputs of deduplication jobs that refer to documents by their position."""
 _BLOOM_PORTS = frozenset({"counts", "filters", "answers"})
 """Outputs of Bloom filter jobs. They are valid only for the exact files that they were made from.
@@ -54,11 +57,11 @@ def list_released(findings: ScanResult) -> list[tuple[str, str]]:
 
     outputs = []
     for job in sorted(known_readers | possible_readers):
-        port = RELEASED_PORTS.get(files.jobs[job].job.kind.role, "")
-        # Chunks are released only if the job is known to have read one of the documents.
-        is_affected = job in known_readers or port != "chunks"
-        if port in _list_stored_ports(files, job) and is_affected:
-            outputs.append((job, port))
+        for port in RELEASED_PORTS.get(files.jobs[job].job.kind.role, ()):
+            # Chunks are released only if the job is known to have read one of the documents.
+            is_affected = job in known_readers or port != "chunks"
+            if is_affected and port in _list_stored_ports(files, job):
+                outputs.append((job, port))
 
     # An order that was computed from released chunks is released with them.
     order_jobs = {child for job, port in outputs if port == "chunks" for child in files.list_children(job)}

@@ -272,7 +272,9 @@ class Matcher:
         A duplicate of a document that an earlier run has removed also counts as a direct match.
         """
         causes = self.rules.match(document)
-        if self.duplicates and hash_signed(document) in self.duplicates:
+        # A shared band only made the document a candidate. Its other copies are found through this hit.
+        was_dropped = self.duplicates and document.metadata.get("reason") == "duplicate_of_earlier"
+        if was_dropped and hash_signed(document) in self.duplicates:
             causes.append((OF_EARLIER, ""))
         if not causes:
             return None

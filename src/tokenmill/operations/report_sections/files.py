@@ -47,12 +47,6 @@ def build_text_warnings(job: str, counters: Mapping[str, float]) -> list[dict[st
         )
     num_duplicates = int(counters.get("dedup/dropped/duplicate", 0))
     num_rows = int(counters.get("dedup/documents_in", 0))
-    if counters.get("dedup/rows") and num_duplicates:
-        warnings.append(
-            f"Dropped as duplicates: {counted(num_duplicates, 'row')}. With MinHash, similar rows count too, "
-            "even 12 + 30 and 12 - 30. The output `rejected` has them all; for examples: "
-            "tokenmill inspect RUN."
-        )
     if counters.get("dedup/rows") and 2 * num_duplicates > num_rows:
         warnings.append(
             f"Most rows were dropped as duplicates: {num_duplicates:,} of {num_rows:,}. If they differ in "

@@ -7,8 +7,7 @@
     the files that they read ───► are left out of the crawl
 
 These passes run while a recipe is loaded. The earlier runs' signatures are used as the index, unchanged. They
-include the signatures of the duplicates that a run dropped, so a new document is dropped whenever a single
-run over all crawls would have matched it with an earlier document.
+propose candidates, which the jobs of ``duplicate_check`` compare with the documents that those runs kept.
 
 To *sign* documents is to compute their MinHash signatures. A gang job that has not saved its signatures still
 has the documents that it read. An added job signs them again.
@@ -19,12 +18,14 @@ import functools
 import logging
 import re
 import shlex
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from tokenmill import storage
 from tokenmill.config.differences import flatten
+from tokenmill.data.document import EXTENSION
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.executors.references.finder import InputFinder, input_url
 from tokenmill.recipes.code.inputs import list_by_repository
@@ -34,6 +35,7 @@ from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
 from tokenmill.recipes.run_documents import list_cleaning_steps, resolve_run_folder
 from tokenmill.run_folder.changes import is_unchanged
+from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import is_run
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.ledger import JobFolder
@@ -50,17 +52,22 @@ from tokenmill.storage.paths import plain_url
 INPUT = "earlier"
 _SIGNATURES = "tokenmill.data.dedup.minhash.run_signatures"
 _BUCKETS = "tokenmill.data.dedup.minhash.run_buckets"
-_TOGETHER = "tokenmill.data.dedup.minhash.run_together"
-_INDEX = "tokenmill.data.dedup.minhash.run_index"
+TOGETHER = "tokenmill.data.dedup.minhash.run_together"
+INDEX = "tokenmill.data.dedup.minhash.run_index"
 _SAVED_INPUT = "earlier_saved_signatures"
 _UNSIGNED_INPUT = "earlier_documents"
-_SIGNING_JOB = "earlier_signatures"
+KEPT_INPUT = "earlier_kept_documents"
+READABLE_INPUT = "earlier_signatures_with_texts"
+UNREADABLE_INPUT = "earlier_signatures_without_texts"
+SIGNING_JOB = "earlier_signatures"
 _MERGING_JOB = "earlier_index"
 _HASH_OPTIONS = (
     *("ngram_words", "num_bands", "rows_per_band", "threshold", "false_positive_weight"),
-    *("seed", "numbers_alike", "skip_licence_headers", "hash_bits"),
+    *("seed", "numbers_alike", "skip_licence_headers", "hash_bits", "exact_words"),
 )
 """The MinHash options that must be equal for signatures to be comparable."""
+INHERITED_HASH_OPTIONS = ("exact_words", "false_positive_weight")
+"""The MinHash options whose defaults come from the earlier signatures, if there are any."""
 _DEFAULT_HASH_BITS = 64
 """The width of the hash functions in a job whose config omits it."""
 _RESULT = re.compile(r"(.+):([\w-]+)\.(signatures|documents)")
@@ -100,12 +107,33 @@ class _EarlierRun:
         job = self.signing
         if self.has_signatures:
             return f"{job.name}.signatures"
-        return job.inputs[_find_document_input(job.inputs, job.config, job.sharding.over)]
+        return job.inputs[find_document_input(job.inputs, job.config, job.sharding.over)]
 
     @property
     def identity(self) -> str:
         """The identity of the job that wrote ``output``. It stays the same when the run is moved."""
         return str(self.folders[self.output.partition(".")[0]].record["identity"])
+
+    @property
+    def kept_result(self) -> str:
+        """The documents that the run's deduplication kept, as ``RUN:job.port``, or "" if they are gone."""
+        for name, folder in self.folders.items():
+            job = folder.job
+            if not (job.kind.is_built_in_for("dedup_filter") and self._uses_signatures(job)):
+                continue
+            port = job.config["writer"]["port"]
+            outputs = (output["name"] for output in (folder.manifest() or {}).get("outputs", ()))
+            has_files = any(file.startswith(f"{port}/") and file.endswith(EXTENSION) for file in outputs)
+            if has_files and port not in released_ports(folder.url):
+                return f"{self.url}:{name}.{port}"
+        return "" if self.has_signatures else self.result
+
+    def _uses_signatures(self, job: Job) -> bool:
+        """Return whether a job reads tables that were made from the signatures."""
+        names = {source.partition(".")[0] for source in job.inputs.values()}
+        parents = [self.folders[name].job for name in names & self.folders.keys()]
+        tables = (parent for parent in parents if parent.kind.role == "dedup_tables")
+        return self.signing.name in names or any(map(self._uses_signatures, tables))
 
     @property
     def result(self) -> str:
@@ -135,6 +163,8 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
         signing_job = draft.inputs_of(comparing_job).get("signatures", "").partition(".")[0]
     draft = _with_licence_headers(draft, runs, signing_job)
     draft = _with_hash_bits(draft, runs, signing_job, where)
+    draft = _with_inherited_hashes(draft, runs, signing_job)
+    draft = _with_texts(draft, runs, signing_job)
     crawl_input = _find_crawl(draft, signing_job if signing_job in draft.jobs else comparing_job)
     draft = _with_index(draft, comparing_job, runs)
     # These checks need the complete configs, so they run after the recipe is built.
@@ -171,7 +201,7 @@ def _find_comparing_job(draft: RecipeDraft, where: str) -> str:
         raise ConfigError(
             "the recipe cannot be deduplicated against earlier runs",
             where=where,
-            expected=f"one job without an index: {_BUCKETS}, or {_TOGETHER} with save_signatures",
+            expected=f"one job without an index: {_BUCKETS}, or {TOGETHER} with save_signatures",
             got=", ".join(found) or "no such job",
             fix="add the input to that job yourself: inputs: {index: earlier} with config: {index: index}",
         )
@@ -200,13 +230,13 @@ def _with_index(draft: RecipeDraft, comparing: str, runs: Sequence[_EarlierRun])
         "config": {key: settings[key] for key in _HASH_OPTIONS if key in settings},
     }
     draft = draft.with_input(_UNSIGNED_INPUT, tuple(run.result for run in unsigned))
-    draft = draft.with_job(_SIGNING_JOB, signing)
+    draft = draft.with_job(SIGNING_JOB, signing)
     saved = tuple(run.result for run in runs if run.has_signatures)
     if not saved:
-        return draft.rewired(comparing, {"index": f"{_SIGNING_JOB}.signatures"})
+        return draft.rewired(comparing, {"index": f"{SIGNING_JOB}.signatures"})
     merging = {
-        "entry": _INDEX,
-        "inputs": {"signatures": f"{_SIGNING_JOB}.signatures", "index": _SAVED_INPUT},
+        "entry": INDEX,
+        "inputs": {"signatures": f"{SIGNING_JOB}.signatures", "index": _SAVED_INPUT},
         "config": {"index": "index", "scope": "all"},
         "sharding": {"mode": "count"},
     }
@@ -334,6 +364,35 @@ def _with_licence_headers(draft: RecipeDraft, runs: Sequence[_EarlierRun], signi
     return draft.with_job(signing, {**draft.jobs[signing], "config": {**options, key: False}})
 
 
+def _with_inherited_hashes(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str) -> RecipeDraft:
+    """Give the job ``signing`` the earlier runs' normalization and bands, unless it sets them itself."""
+    options = draft.jobs.get(signing, {}).get("config") or {}
+    if signing not in draft.jobs or not isinstance(options, Mapping):
+        return draft
+    # If the runs differ, the older normalization is chosen, in which a run can be repeated. A later check
+    # names that run.
+    config = min((run.signing.config for run in runs), key=lambda config: _get(config, "exact_words"))
+    inherited = {key: config[key] for key in INHERITED_HASH_OPTIONS if key in config}
+    return draft.with_job(signing, {**draft.jobs[signing], "config": {**inherited, **options}})
+
+
+def _with_texts(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str) -> RecipeDraft:
+    """Add the inputs from which the check of duplicates reads what is left of each earlier run."""
+    options = draft.jobs.get(signing, {}).get("config") or {}
+    if signing not in draft.jobs or not isinstance(options, Mapping) or not options.get("check", True):
+        return draft
+    paths: dict[str, list[str]] = defaultdict(list)
+    for run in runs:
+        kept = run.kept_result
+        if kept:
+            paths[KEPT_INPUT].append(kept)
+        if run.has_signatures:
+            paths[READABLE_INPUT if kept else UNREADABLE_INPUT].append(run.result)
+    for name, results in paths.items():
+        draft = draft.with_input(name, tuple(results))
+    return draft
+
+
 def _with_hash_bits(draft: RecipeDraft, runs: Sequence[_EarlierRun], signing: str, where: str) -> RecipeDraft:
     """Give the job ``signing`` hash functions as wide as those of the earlier runs.
 
@@ -381,6 +440,16 @@ def _refuse_other_hashes(runs: Sequence[_EarlierRun], signing: str, where: str, 
     for run in runs:
         earlier_config = run.signing.config
         differing = [key for key in _HASH_OPTIONS if _get(earlier_config, key) != _get(new_config, key)]
+        if (
+            differing == ["exact_words"]
+            and len({_get(other.signing.config, differing[0]) for other in runs}) > 1
+        ):
+            raise ConfigError(
+                "the earlier runs' MinHash signatures normalize words differently",
+                where=where,
+                fix=f"run the command of {run.url} again with --set jobs.{run.signing.name}.config."
+                f"exact_words={str(_get(new_config, 'exact_words')).lower()}",
+            )
         if differing:
             settings = [f"jobs.{signing}.config.{key}={_get(earlier_config, key)}" for key in differing]
             raise ConfigError(
@@ -436,7 +505,7 @@ def _find_crawl(draft: RecipeDraft, job: str, seen: Sequence[str] = ()) -> str:
         return ""
     inputs = draft.inputs_of(job)
     over = (draft.jobs[job].get("sharding") or {}).get("over", "")
-    source = str(inputs.get(_find_document_input(inputs, draft.jobs[job].get("config") or {}, over), ""))
+    source = str(inputs.get(find_document_input(inputs, draft.jobs[job].get("config") or {}, over), ""))
     parent = source.partition(".")[0]
     if parent in draft.jobs and parent not in seen:  # a cycle is refused later
         return _find_crawl(draft, parent, (*seen, job))
@@ -580,7 +649,7 @@ def _list_read_files(run: _EarlierRun) -> dict[str, str]:
     read: dict[str, str] = {}
     for folder in run.folders.values():
         job = folder.job
-        key = _find_document_input(job.inputs, job.config, job.sharding.over)
+        key = find_document_input(job.inputs, job.config, job.sharding.over)
         source = folder.sources.get(key)
         is_reader = "reader" in job.config and source is not None and not source.folder
         if is_reader and not job.sharding.sample and folder.manifest() is not None:
@@ -614,7 +683,7 @@ def _warn_of_unread_files(runs: Sequence[_EarlierRun]) -> None:
                 )
 
 
-def _find_document_input(inputs: Mapping[str, str], options: Mapping[str, Any], over: str) -> str:
+def find_document_input(inputs: Mapping[str, str], options: Mapping[str, Any], over: str) -> str:
     """Return the name of the input from which a job reads documents."""
     return str((options.get("reader") or {}).get("input") or over or next(iter(inputs), ""))
 

@@ -21,7 +21,7 @@ from tokenmill.run_folder.jobs.ports import check_port, ports_of
 
 _WORKING_PORTS = (
     *("signatures", "pairs", "clusters", "leaving", "hashes", "spans", "suffixes", "repeats", "filters"),
-    "tallies",
+    *("ngrams", "matches", "wanted", "bands", "tallies"),
 )
 """The ports that hold working files of deduplication and statistics."""
 
