@@ -16,6 +16,7 @@ from tokenmill.config.values import unknown
 from tokenmill.config.yaml_values import Override, parse_overrides
 from tokenmill.errors import ConfigError
 from tokenmill.recipes.custom_filter import add_filter_job
+from tokenmill.recipes.corpus.shared_text import COUNTS_SUFFIX
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.listed_inputs import may_be_added_for_list
 from tokenmill.recipes.references import resolve_job_references
@@ -213,7 +214,11 @@ def _may_name_added_job(path: config_values.Path, mapping: Mapping[str, Any]) ->
     if not is_unknown_job:
         return False
     name = str(path[1])
-    is_added = name.endswith((SAMPLER_JOB, *CHECK_JOBS)) or name in ROBOTS_JOBS or may_be_added_for_list(name)
+    is_added = (
+        name.endswith((SAMPLER_JOB, COUNTS_SUFFIX, *CHECK_JOBS))
+        or name in ROBOTS_JOBS
+        or may_be_added_for_list(name)
+    )
     return is_added or "benchmarks" in mapping
 
 

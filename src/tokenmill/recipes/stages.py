@@ -28,6 +28,7 @@ from tokenmill.recipes.continued import (
     share_prompts_with_step_0,
 )
 from tokenmill.recipes.custom_filter import connect_filter_job, find_files_beside_recipe
+from tokenmill.recipes.corpus.shared_text import add_counting_jobs
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
@@ -180,7 +181,9 @@ RESOLVE_INPUTS = LoadingStage(
 )
 
 # This stage comes early, so that the later stages treat the added jobs like the jobs of the file.
-EXPAND_SECTIONS = LoadingStage("expand sections", (connect_filter_job, _add_benchmark_jobs, add_sampler_jobs))
+EXPAND_SECTIONS = LoadingStage(
+    "expand sections", (connect_filter_job, _add_benchmark_jobs, add_sampler_jobs, add_counting_jobs)
+)
 
 # Overrides of the file's own jobs were applied when the file was read. This stage applies those that name a
 # job that has been added since. Only those of the robots.txt jobs and the duplicate check wait longer.
