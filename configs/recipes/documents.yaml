@@ -36,7 +36,7 @@ options:
   - {name: threshold, key: jobs.clusters.config.threshold, help: Jaccard similarity from which documents are duplicates.}
   - name: remove-pii
     set: {jobs.pii.when: true}
-    help: Replace personal data, such as e-mail addresses and phone numbers. Drop documents that have it in code.
+    help: Replace e-mail addresses, phone numbers and the like in all columns. Drop documents that have them in code.
   - name: table-cells
     set:
       jobs.clean.config.blocks.extract.table_cells: true

@@ -92,7 +92,7 @@ jobs:
     inputs: {documents: dedup.documents}
     config:
       blocks:
-        - {kind: pii, version: 4, phones: true, in_code: drop}
+        - {kind: pii, in_code: drop}
 
   # Decontamination, if evaluation sets are given: n-grams of 12 words (arXiv 2005.14165, appendix C, takes 13).
   items:

@@ -132,11 +132,19 @@ def test_vocab_size_must_match_tokenizer_of_earlier_run(guide):
         load_march(guide, "vocab_size=400")
 
 
-def test_omitting_cleaning_steps_that_earlier_run_had_logs_warning(guide, caplog):
-    load_march(guide, "jobs.pii.when=true", f"inputs.evaluation_sets={guide}/exam.jsonl")
-    assert "not inherited" not in caplog.text
-    load_march(guide)
-    assert "had PII removal and decontamination, but this run does not" in caplog.text
+def test_cleaning_of_earlier_run_is_inherited_unless_the_command_turns_it_off(guide):
+    march = load_march(guide)
+    assert {"pii", "decontaminate"} <= {job.name for job in march.jobs}
+    assert march.inputs["evaluation_sets"] == (f"{guide}/exam.jsonl",)
+    march = load_march(guide, "jobs.pii.when=false", "inputs.evaluation_sets=[]")
+    assert {"pii", "decontaminate"}.isdisjoint(job.name for job in march.jobs)
+
+
+def test_recipe_without_the_cleaning_of_earlier_run_is_refused_unless_only_signatures_are_named(guide):
+    data = f"inputs.documents={write_stories(guide / 'march.jsonl', 'a')}"
+    with pytest.raises(ConfigError, match="had PII removal, but this recipe has no such step") as caught:
+        recipes.load_recipe("dedup", [data, f"inputs.earlier={guide}/runs/january"])
+    recipes.load_recipe("dedup", [data, f"inputs.earlier={caught.value.fix.split()[-1]}"])
 
 
 def test_minhash_settings_that_differ_from_earlier_run_are_refused(guide):

@@ -163,7 +163,7 @@ def test_job_cleaned_by_a_deleted_version_is_named_and_refuses_a_typed_version(c
     )
     tokenmill.run("mine.yaml", "run", executor="local")
     [file] = Path("run").glob("jobs/*/job.yaml")
-    file.write_text(file.read_text().replace('"version": 4', '"version": 2'))
+    file.write_text(file.read_text().replace('"version": 5', '"version": 2'))
     for _ in range(2):  # the first command records the job again, with the newest version
         with pytest.raises(ConfigError, match="version 2 of the block pii"):
             load_for_run("mine.yaml", ["jobs.clean.config.blocks.pii.version=4"], "run")
@@ -179,8 +179,8 @@ def test_record_of_format_1_opens(command):
     assert again("web", command) == begun
 
 
-@pytest.mark.parametrize(("name", "version"), [("web", 4), ("fineweb", 1)])
-def test_fineweb_recipe_keeps_original_pii_rules_while_web_uses_version_4(name, version):
+@pytest.mark.parametrize(("name", "version"), [("web", 5), ("fineweb", 1)])
+def test_fineweb_recipe_keeps_original_pii_rules_while_web_uses_the_newest(name, version):
     [clean] = [job for job in recipes.load_recipe(name, need_inputs=False).jobs if job.name == "clean"]
     assert [block.get("version") for block in clean.config["blocks"] if block["kind"] == "pii"] == [version]
 

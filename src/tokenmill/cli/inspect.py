@@ -194,6 +194,7 @@ def _write_page(run_dir: str, job: str, options: InspectOptions) -> dict[str, An
         counts = {
             name: {"kept": domain.kept, "dropped": domain.dropped, "reasons": domain.reasons}
             for name, domain in largest
+            if inspection.mask is None or inspection.mask.text(name) == name  # a host may be an IP address
         }
         job_summaries.append({"job": inspection.job, "domains": counts})
     return {"page": url, "jobs": job_summaries}

@@ -42,6 +42,7 @@ from tokenmill.run_folder.files.logs import read_log_end
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, find_replaced_folders, read_run
+from tokenmill.run_folder.reporting.masking import Mask, find_masks
 from tokenmill.run_folder.reporting.telemetry import Counters, is_warning
 from tokenmill.run_folder.secrets import Redactor
 from tokenmill.run_folder.secrets.declared import run_redactor
@@ -119,6 +120,7 @@ def _build_report(run_url: str) -> dict[str, Any]:
     driven = driver_of(run_url) is not None
     queue = queue_of(run_url)
     trackers = _make_trackers(run_url, run["jobs"])
+    masks = find_masks(tracker.folder.job for tracker in trackers.values())
 
     # Build each job's entry, and its row of the timeline.
     jobs = []
@@ -134,6 +136,8 @@ def _build_report(run_url: str) -> dict[str, Any]:
         checked_status = fail_if_lost(status)
         if checked_status is not status:
             job.update(state=checked_status.state, message=checked_status.message)
+        if mask := masks.get(job["name"]):
+            _mask_quotations(job, mask)
         jobs.append(job)
         attempt_times = _spans(attempts, status.state, now)
         timeline.append({"name": status.name, "state": job["state"], **attempt_times})
@@ -181,6 +185,15 @@ def _build_report(run_url: str) -> dict[str, Any]:
     if sweep:
         report["sweep"] = sweep
     return report
+
+
+def _mask_quotations(job: dict[str, Any], mask: Mask) -> None:
+    """Hide personal data in the parts of a job's report entry that may quote its documents."""
+    job["message"] = mask.text(job["message"])
+    for figure in job["figures"]:
+        figure.update({key: mask.value(figure[key]) for key in ("rows", "items") if key in figure})
+    for failure in job["failures"]:
+        failure.update(error=mask.text(failure["error"]), log_tail=mask.log(failure["log_tail"]))
 
 
 def _make_trackers(run_url: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, cost.UsageTracker]:

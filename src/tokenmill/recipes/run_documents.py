@@ -10,7 +10,7 @@ may be someone else's code.
 """
 
 import shlex
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -33,7 +33,8 @@ from tokenmill.run_folder.removals import refuse_missing_removals
 
 _DOCUMENTS = "documents"
 _ROW_KEYS = ("rows", "heldout_rows")
-_CLEANING_BLOCKS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
+CLEANING_STEPS = {"pii": "PII removal", "secrets": "removal of secrets", "decontaminate": "decontamination"}
+"""The name of each cleaning step in messages, by the kind of its block."""
 _ACCEPTING_OPTION = "allow_uncleaned"
 _CHECKED_ROLES = ("tokens", "text_index", "publication")
 """The jobs whose results leave the corpus, for a model or for other people."""
@@ -257,27 +258,16 @@ def _find_uncleaned(
     return _Uncleaned(source=prefix + source, steps=steps, cleaned_output=prefix + cleaned_output)
 
 
-def list_cleaning_steps(jobs: Sequence[Job], given_inputs: Collection[str]) -> set[str]:
-    """Return the names of the cleaning steps of a recipe's jobs, given the recipe inputs that have paths."""
-    sources = {*given_inputs, *(job.name for job in jobs)}
-    empty_indexes = {
-        f"{job.name}.index"
-        for job in jobs
-        if sources.isdisjoint(source.partition(".")[0] for source in job.inputs.values())
-    }
-    return {step for job in jobs for step in _find_cleaning(job, empty_indexes)}
-
-
 def _find_cleaning(job: Job, empty_indexes: set[str]) -> list[str]:
     """Return the names of the cleaning steps of a job."""
     if job.kind.role == "decontamination":
         # Decontamination counts only if it has benchmark items: an index path, or no empty index as an input.
         index_path = _read_string(job.config, "block", "index_path")
         has_items = index_path or empty_indexes.isdisjoint(job.inputs.values())
-        return [_CLEANING_BLOCKS["decontaminate"]] if has_items else []
+        return [CLEANING_STEPS["decontaminate"]] if has_items else []
     blocks = job.config.get("blocks")
     kinds = [_read_string(block, "kind") for block in blocks] if isinstance(blocks, list | tuple) else []
-    return [step for kind, step in _CLEANING_BLOCKS.items() if kind in kinds]
+    return [step for kind, step in CLEANING_STEPS.items() if kind in kinds]
 
 
 def _writes_documents(folder: JobFolder) -> bool:

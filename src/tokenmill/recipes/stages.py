@@ -27,8 +27,8 @@ from tokenmill.recipes.continued import (
     move_partial_models,
     share_prompts_with_step_0,
 )
-from tokenmill.recipes.custom_filter import connect_filter_job, find_files_beside_recipe
 from tokenmill.recipes.corpus.shared_text import add_counting_jobs
+from tokenmill.recipes.custom_filter import connect_filter_job, find_files_beside_recipe
 from tokenmill.recipes.custom_layers import complete_custom_layers, share_allowed_code
 from tokenmill.recipes.divided_jobs import align_bloom_jobs, align_publishing_jobs
 from tokenmill.recipes.draft import RecipeDraft, paths_of
@@ -124,6 +124,14 @@ def _use_earlier_tokenizer(draft: RecipeDraft) -> RecipeDraft:
     return use_earlier_tokenizer(draft)
 
 
+def _inherit_cleaning(draft: RecipeDraft) -> RecipeDraft:
+    if not draft.inputs.get("earlier"):
+        return draft
+    from tokenmill.recipes.corpus.earlier_cleaning import inherit_cleaning
+
+    return inherit_cleaning(draft)
+
+
 def _continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     if not draft.inputs.get("earlier"):
         return draft
@@ -169,8 +177,9 @@ RESOLVE_INPUTS = LoadingStage(
         use_newest_samples,
         expand_paths,
         find_files_beside_recipe,
-        # The tokenizer of an earlier run may turn optional jobs on, so it is found before they are chosen.
+        # An earlier run's tokenizer and cleaning may turn optional jobs on, so they come before the choice.
         _use_earlier_tokenizer,
+        _inherit_cleaning,
         # Asking for a job's role imports its entry, so the jobs that do not run are dropped first.
         choose_optional_jobs,
         # Turn data set names and run folders into URLs and results.

@@ -282,7 +282,7 @@ def test_phone_card_and_iban_numbers_in_code_strings_and_comments_are_replaced()
         ({"phone_regions": ("de",)}, r"\[DE\]"),
         ({"phone_regions": ("UK",)}, r"\[GB\]"),
         ({"version": 1, "phone_regions": ("DE",)}, "version: 4"),
-        ({"phone_regions": ("DE",)}, "phones: true"),
+        ({"phone_regions": ("DE",), "phones": False}, "phones: true"),
         ({"version": 1, "source_code": True}, "version: 4"),
         ({"source_code": True, "email_replacements": ('"',)}, "would break a string"),
     ],

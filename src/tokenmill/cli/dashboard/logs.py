@@ -51,6 +51,8 @@ def read_log(run: OpenRun, query: Query) -> dict[str, Any]:
     if start > offset:
         gap = f"[{start - offset:,} bytes are omitted here; `tokenmill logs` prints the whole log]\n"
         text = gap + (text.partition("\n")[2] or text)
+    if mask := run.find_mask(job):
+        text = mask.log(text)
     # The page can stop polling once an ended attempt's log has nothing new.
     is_over = record.outcome != "running" and offset > 0 and not data
     return {"text": printable(run.redactor.text(text)), "offset": start + len(data), "is_over": is_over}

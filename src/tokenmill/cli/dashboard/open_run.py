@@ -21,6 +21,7 @@ from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.files.events import Event, read_events
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import driver_of, read_run
+from tokenmill.run_folder.reporting.masking import Mask, find_masks
 from tokenmill.storage.confinement import check_url
 
 Value = TypeVar("Value")
@@ -97,6 +98,13 @@ class OpenRun:
         now = self.now
         version = (now.summary.state, len(self.events()), [now.stage(job) for job in now.jobs])
         return self.remember("report", version, lambda: collect(self.url, self.redactor, with_curves=False))
+
+    def find_mask(self, job: str) -> Mask | None:
+        """Return the mask for a job's errors and logs, if it sees documents from before their PII removal."""
+        now = self.now
+        version = [now.folder(name).url for name in now.jobs]
+        masks = self.remember("masks", version, lambda: find_masks(now.folder(name).job for name in now.jobs))
+        return masks.get(job)
 
     def events(self) -> list[Event]:
         """Return the run's events, oldest first. Unreadable ones are skipped, since the report names them."""

@@ -5,16 +5,17 @@ Penedo et al. 2024, "The FineWeb Datasets", arXiv 2406.17557, the replacements a
 the original chooses the replacement, so equal addresses stay equal and the order of documents does not
 matter.
 
-The rules have two versions. The patterns here are version 1, which the published recipes use. ``pii_rules``,
-``pii_emails``, ``pii_numbers`` and ``pii_phones`` have version 4, the default. A *cue* is a word near a
-number, such as "phone" or "card", that shows what the number is.
+The patterns here are version 1 of the rules, which the published recipes use. ``pii_rules``, ``pii_emails``,
+``pii_numbers`` and ``pii_phones`` have version 4. Version 5, the default, applies these to the other columns,
+the id and the URL too (see ``pii_columns``). A *cue* is a word near a number, such as "phone" or "card", that
+shows what the number is.
 """
 
 import bisect
 import functools
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from typing import Literal
@@ -23,7 +24,8 @@ from tokenmill.config.values import added
 from tokenmill.data.document import Document
 from tokenmill.data.filters import pii_emails, pii_keys, pii_numbers, pii_phones, pii_rules, pii_source
 from tokenmill.data.filters.base import Filter
-from tokenmill.data.filters.cell_rewriting import judge_cells, judge_lines
+from tokenmill.data.filters.cell_rewriting import Judge, judge_cells, judge_lines
+from tokenmill.data.filters.pii_columns import ColumnCleaner
 from tokenmill.data.text.structure import find_code
 from tokenmill.errors import ConfigError
 
@@ -79,8 +81,8 @@ class PiiConfig:
     """Replace IP addresses."""
     public_addresses_only: bool = True
     """Leave private and reserved addresses as they are."""
-    phones: bool = False
-    """Replace telephone numbers. The published recipes do not, since many other numbers look like them."""
+    phones: bool | None = None
+    """Replace telephone numbers. Unless this is set, only version 5 does."""
     max_found: int = -1
     """Drop documents with more matches than this. -1 means no limit."""
     email_replacements: tuple[str, ...] = ("email@example.com", "firstname.lastname@example.org")
@@ -96,12 +98,13 @@ class PiiConfig:
     """Replacements for IPv4 addresses. The defaults are FineWeb's, and were unresponsive when chosen."""
     phone_replacements: tuple[str, ...] = ("202-555-0101", "202-555-0142", "202-555-0187")
     """Replacements for telephone numbers, from the North American range reserved for fiction."""
-    version: Literal[1, 4] = 4
+    version: Literal[1, 4, 5] = 5
     """Version of the detection rules.
 
     Version 1 has the rules of the published recipes. Version 4 keeps version numbers, file names and the
     examples in code. It also replaces IPv6 addresses, card numbers, IBANs, e-mail addresses in any script
-    and, with ``phones``, national numbers.
+    and, with ``phones``, national numbers. Both change only the text. Version 5 has the rules of version 4,
+    and also cleans all other columns, the id and the URL.
     """
     cards: bool = added(True)
     """Replace the numbers of payment cards (version 4)."""
@@ -126,8 +129,12 @@ class PiiConfig:
 
     Set it for source files (version 4).
     """
+    skip_columns: tuple[str, ...] = added(())
+    """Columns that stay as they are, such as ``url``. The text is always cleaned (version 5)."""
 
     def __post_init__(self) -> None:
+        if self.phones is None:
+            object.__setattr__(self, "phones", self.version >= 5)
         for name in _REPLACEMENTS:
             self._check_replacements(name)
         for name in _OPTIONS_OF_VERSION_4:
@@ -135,7 +142,7 @@ class PiiConfig:
                 raise ConfigError(
                     "version 1 of the pii rules does not support this option",
                     where=f"pii.{name}",
-                    fix="set version: 4 in the block",
+                    fix="set version: 4 or 5 in the block",
                 )
         if self.phone_regions:
             pii_phones.check_regions(self.phone_regions)
@@ -186,12 +193,36 @@ class Pii(Filter, takes_batches=True):
             (config.addresses, ("addresses", self._find_ipv4, config.address_replacements)),
             (config.ibans and config.version > 1, ("ibans", self._find_ibans, config.iban_replacements)),
             (config.cards and config.version > 1, ("cards", self._find_cards, config.card_replacements)),
-            (config.phones, ("phones", self._find_phones, config.phone_replacements)),
+            (bool(config.phones), ("phones", self._find_phones, config.phone_replacements)),
         ]
         self._rules = [rule for is_on, rule in rules if is_on]
+        self._columns = None
+        if config.version >= 5:
+            # The other columns of a source file, such as its author, are not code.
+            text_block = Pii(replace(config, version=4, source_code=False, max_found=-1))
+            text_block.tally = self.tally
+            self._columns = ColumnCleaner(text_block.judge, text_block.judge_row, config.skip_columns)
 
     def judge(self, document: Document) -> str | None:
         """Replace all personal data. An IP address inside an e-mail address is replaced along with it."""
+        return self._clean_document(document, self._clean_text)
+
+    def judge_row(self, document: Document) -> str | None:
+        """Replace the personal data in each column or message of a row."""
+        return self._clean_document(document, self._clean_cells)
+
+    def _clean_document(self, document: Document, clean_text: Judge) -> str | None:
+        """Clean a document's text and then its other columns. ``max_found`` counts all their matches."""
+        max_found = self._config.max_found
+        num_earlier = self._count_found() if max_found >= 0 else 0
+        reason = clean_text(document)
+        if reason is None and self._columns is not None:
+            reason = self._columns.clean(document)
+        if reason is None and max_found >= 0 and self._count_found() - num_earlier > max_found:
+            return "too_much_personal_data"
+        return reason
+
+    def _clean_text(self, document: Document) -> str | None:
         return self._apply_rules(document, self._rules)
 
     def _apply_rules(self, document: Document, rules: list[_Rule]) -> str | None:
@@ -225,23 +256,19 @@ class Pii(Filter, takes_batches=True):
         document.text = text
         return None
 
-    def judge_row(self, document: Document) -> str | None:
-        """Replace the personal data in each column or message of a row.
-
-        ``max_found`` counts the whole row.
-        """
-        num_earlier = self._count_found()
+    def _clean_cells(self, document: Document) -> str | None:
+        """Replace the personal data in the cells from which a row's text was joined."""
         # Cards and telephone numbers depend on cues, which may be outside the value. So they get further
         # passes.
         cued_rules = [_skip_false_cues(rule) for rule in self._rules if rule[0] in ("cards", "phones")]
         has_cues = bool(cued_rules) and self._config.version > 1
         cued_judge = functools.partial(self._apply_rules, rules=cued_rules) if has_cues else None
-        reason = judge_cells(document, self.judge, frame=pii_keys.frame_with_cue, context_judge=cued_judge)
+        reason = judge_cells(
+            document, self._clean_text, frame=pii_keys.frame_with_cue, context_judge=cued_judge
+        )
         # The cue of a number, such as "Your card?", may be in the cell before it.
         if reason is None and cued_judge is not None:
             reason = judge_lines(document, cued_judge)
-        if reason is None and 0 <= self._config.max_found < self._count_found() - num_earlier:
-            return "too_much_personal_data"
         return reason
 
     def _count_found(self) -> int:

@@ -8,6 +8,7 @@ A cue counts anywhere in the key if the value is hardly anything else: a card's 
 few amounts have the form of a whole telephone number.
 """
 
+import functools
 import re
 
 from tokenmill.data.filters.pii_phones import mentions_telephone
@@ -23,6 +24,19 @@ _KEY_BEFORE = re.compile(r'"(\w[\w.: -]{0,80})": ?"?\Z')
 _MAX_KEY_DISTANCE = 88
 _WHOLE_PHONE = re.compile(r"0\d{8,12}|[2-9]\d{9}")
 """Matches a national number in plain digits. A Unix time, which begins with 1, does not match."""
+_NUMBER_KEY = re.compile(r"\b(?:[ck]onta[ck]t|mobile?|cc|ccn|pan|payment)\b", re.I)
+"""Matches further names of columns that may hold a telephone number or a card."""
+
+
+@functools.lru_cache(maxsize=1024)
+def may_name_number(key: str) -> bool:
+    """Return whether plain digits under a key may be a telephone number or a card, and not an amount.
+
+    >>> may_name_number("homePhone"), may_name_number("views")
+    (True, False)
+    """
+    words = _WORD_GAP.sub(" ", key)
+    return _has_cue(words) or bool(_NUMBER_KEY.search(words))
 
 
 def frame_with_cue(key: str, value: str) -> tuple[str, str]:

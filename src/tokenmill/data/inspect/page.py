@@ -22,6 +22,7 @@ from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.reporting import page, units
 from tokenmill.run_folder.reporting.markup import Html, join, tag
+from tokenmill.run_folder.reporting.masking import Mask, read_masks
 
 _EXCERPT_CHARACTERS = 1200
 _SAMPLES = ("Kept documents", "Dropped documents")
@@ -80,6 +81,8 @@ class Inspection:
     """Samples of the job's tokenized documents."""
     figures: Sequence[Mapping[str, Any]] = ()
     """The job's own figures: removed lines and sentences, duplicate pairs."""
+    mask: Mask | None = None
+    """Hides personal data, if the job sees documents from before the run's PII removal."""
 
 
 def inspect_run(run_url: str, job: str, settings: InspectionSettings) -> list[Inspection]:
@@ -89,12 +92,15 @@ def inspect_run(run_url: str, job: str, settings: InspectionSettings) -> list[In
         ConfigError: there is no such job, or nothing to inspect.
     """
     inspections = []
+    masks = read_masks(run_url)
     for name, folder in folders_of(run_url, job).items():
         ports = document_files(folder)
-        views = tokens.token_views(name, folder, settings.documents_per_domain)
+        # A text that is shown token by token cannot be masked.
+        views = [] if name in masks else tokens.token_views(name, folder, settings.documents_per_domain)
         if ports or views:
             inspections.append(_inspect(name, folder, ports, settings))
             inspections[-1].views = views
+            inspections[-1].mask = masks.get(name)
     if not inspections:
         raise ConfigError(
             "there are no documents to inspect",
@@ -212,6 +218,8 @@ def html_of(run_url: str, inspections: Sequence[Inspection], settings: Inspectio
 def _section(inspection: Inspection, settings: InspectionSettings) -> Html:
     """Render a job's section of the page, with its documents and its token samples."""
     parts = [_documents_part(inspection, settings)] if inspection.domains else []
+    if inspection.mask is not None:
+        parts = list(map(inspection.mask.markup, parts))
     parts += map(tokens.html_of, inspection.views)
     return tag("div", page.card(inspection.job, join(*parts)), id=f"job-{inspection.job}")
 

@@ -13,7 +13,7 @@ from all documents of a group.
 import hashlib
 import shlex
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, astuple
 from typing import Any
 
 from tokenmill import storage
@@ -27,6 +27,7 @@ from tokenmill.run_folder.jobs.job import Piece
 from tokenmill.run_folder.ledger import JobFolder
 from tokenmill.run_folder.reading import folders_of
 from tokenmill.run_folder.removals import guard_cache, refuse_unfinished
+from tokenmill.run_folder.reporting.masking import Mask, read_masks
 
 INDEX_SHARE = 3
 """Estimated size of an index, as a multiple of the stored size of its documents."""
@@ -50,10 +51,11 @@ def run_index(part: StepPart) -> Iterator[None]:
 @pass_step("query", seconds_per_gb=2)
 def run_query(part: StepPart) -> Iterator[Any]:
     """Yield the number of matches and the best hits of each group of indexes."""
-    query, limit = part.shared
+    query, limit, *mask_fields = part.shared
+    mask = Mask(*mask_fields) if mask_fields else None
     for index_urls in part.items:
         with search.open_index(*index_urls) as folder:
-            count, hits = search.search_folder(folder, query, limit)
+            count, hits = search.search_folder(folder, query, limit, mask)
         yield count, list(map(asdict, hits))
 
 
@@ -74,12 +76,15 @@ class RunSearch:
 
         # Use the indexes that the jobs have written themselves.
         jobs = folders_of(run_url, job)
-        for folder in jobs.values():
+        masks = read_masks(run_url)
+        self._mask = masks.get(job)
+        for name, folder in jobs.items():
             outputs = (folder.manifest() or {}).get("outputs", ())
             indexes = [output for output in outputs if output["name"].startswith("index/")]
             for output in indexes:
                 self._add_group([folder.at(output["path"])], output["bytes"])
             if indexes:
+                self._mask = masks.get(name, self._mask)
                 search.warn_of_missing_columns(folder.at(indexes[0]["path"]))
 
         # Otherwise, index the documents of the job that the user has named.
@@ -173,7 +178,8 @@ class RunSearch:
         list(runner.run(run_index, storage.absolute(self._run_url), self._files))
         total = 0
         hits: list[search.Hit] = []
-        for count, found in runner.run(run_query, [query, limit], self._groups):
+        mask_fields = astuple(self._mask) if self._mask else ()
+        for count, found in runner.run(run_query, [query, limit, *mask_fields], self._groups):
             total += count
             hits = search.best([*hits, *(search.Hit(**hit_fields) for hit_fields in found)], limit)
         return total, hits

@@ -36,6 +36,7 @@ from tokenmill.data.user_values import list_user_values
 from tokenmill.errors import ConfigError, FormatError
 from tokenmill.run_folder.jobs.job import Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
+from tokenmill.run_folder.reporting.masking import Mask
 from tokenmill.storage.temporary import temporary_folder
 
 EXAMPLE_QUERY = '"exact words" AND (one OR other) -without'
@@ -243,7 +244,7 @@ def _open_archive(url: str) -> Iterator[zipfile.ZipFile]:
         raise FormatError("the file is not a search index", where=url, got=str(error)) from error
 
 
-def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]:
+def search_folder(folder: Path, query: str, limit: int, mask: Mask | None = None) -> tuple[int, list[Hit]]:
     """Search an unpacked index, and return the number of matching documents and the best hits.
 
     Args:
@@ -251,6 +252,7 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
         query: words to search for. It may also use ``"a phrase"``, ``AND``, ``OR``, ``-not`` and
             ``field:value``.
         limit: the maximum number of hits.
+        mask: hides the personal data in the hits.
 
     Raises:
         ConfigError: the query cannot be parsed.
@@ -260,7 +262,7 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
         # The index has an older format. Rebuild it in the current format and search the copy.
         with temporary_index_folder() as rebuilt:
             make_index(read_indexed(folder), rebuilt)
-            return search_folder(rebuilt, query, limit)
+            return search_folder(rebuilt, query, limit, mask)
     index = tantivy.Index.open(str(folder))
     index.register_tokenizer(_ANALYZER, build_analyzer())
     try:
@@ -279,12 +281,15 @@ def search_folder(folder: Path, query: str, limit: int) -> tuple[int, list[Hit]]
         snippet_generators[name] = tantivy.SnippetGenerator.create(searcher, parsed.query, index.schema, name)
         snippet_generators[name].set_max_num_chars(_SNIPPET_CHARACTERS)
     hits = [
-        _build_hit(score, searcher.doc(address), parsed, snippet_generators) for score, address in result.hits
+        _build_hit(score, searcher.doc(address), parsed, snippet_generators, mask)
+        for score, address in result.hits
     ]
     return int(result.count), hits
 
 
-def _build_hit(score: float, stored: Any, parsed: ParsedQuery, snippet_generators: Mapping[str, Any]) -> Hit:
+def _build_hit(
+    score: float, stored: Any, parsed: ParsedQuery, snippet_generators: Mapping[str, Any], mask: Mask | None
+) -> Hit:
     """Build the hit for a document that Tantivy has found, with a snippet that highlights the matches."""
     document = _restore(stored)
     columns = [("text", document.text), *list_user_values(document)]
@@ -292,6 +297,11 @@ def _build_hit(score: float, stored: Any, parsed: ParsedQuery, snippet_generator
     matching_columns = ((name, content) for name, content in columns if parsed.has_term(content))
     column, value = next(matching_columns, columns[0])
     index_field = "text" if value is document.text else "columns"
+    reason = stored.get_first("reason") or ""
+    if mask is not None and (reason or not mask.cleans_kept):
+        value = mask.text(value)  # before the snippet is cut, which could split an address
+        document.id = mask.text(document.id)
+        document.url = mask.text(document.url)
     snippet_source = optional("tantivy", "full-text search").Document(**{index_field: mark_gaps(value)})
     snippet = snippet_generators[index_field].snippet_from_doc(snippet_source).to_html()
     # Join adjacent highlights, and remove the markers that ``mark_gaps`` has inserted.
@@ -299,7 +309,6 @@ def _build_hit(score: float, stored: Any, parsed: ParsedQuery, snippet_generator
     if not snippet:  # the query matched another field, such as the URL
         is_cut = len(value) > _SNIPPET_CHARACTERS
         snippet = escape(value[:_SNIPPET_CHARACTERS]) + (" …" if is_cut else "")
-    reason = stored.get_first("reason") or ""
     return Hit(score=score, id=document.id, url=document.url, reason=reason, snippet=snippet, column=column)
 
 

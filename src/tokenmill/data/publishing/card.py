@@ -22,9 +22,11 @@ from tokenmill.data.publishing.layout import build_glob
 from tokenmill.data.publishing.survey import Survey
 from tokenmill.operations.funnel import blocks_of
 from tokenmill.operations.report_sections.consent import SIGNALS, count_dropped
+from tokenmill.run_folder.jobs.job import list_blocks
 from tokenmill.run_folder.jobs.ports import is_built_in
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markdown import escape_markdown, write_table
+from tokenmill.run_folder.reporting.masking import Mask
 from tokenmill.storage.hub import HubPath
 
 _MAX_LICENCES = 25
@@ -207,12 +209,22 @@ def _load_arguments(facts: CardFacts) -> str:
 
 def _sources(history: History) -> Iterator[str]:
     """Yield the section that lists the input files from which the documents were first read."""
-    rows = [(origin.name, origin.num_files, units.size(origin.num_bytes)) for origin in history.origins]
+    rows = [
+        (_mask_name(origin.name, history), origin.num_files, units.size(origin.num_bytes))
+        for origin in history.origins
+    ]
     yield write_table(("source", "files", "size"), "lrr", rows)
     if history.lost:
         yield escape_markdown(
             f"Nothing is known before the job {', '.join(sorted(set(history.lost)))}: its run is gone."
         )
+
+
+def _mask_name(name: str, history: History) -> str:
+    """Hide the personal data in an input's name, such as that of a mailbox, if the documents have lost it."""
+    has_pii_block = any(list_blocks(step.config, "pii") for step in history.steps.values())
+    is_public_already = "hf://" in name  # its revision follows an @
+    return Mask().text(name) if has_pii_block and not is_public_already else name
 
 
 def _funnel(history: History) -> Iterator[str]:
@@ -317,14 +329,16 @@ def _steps(history: History) -> Iterator[str]:
         f"Made by {' and '.join(made_by)}. Paths and longer texts among the settings are left out."
     )
     yield write_table(
-        ("job", "step", "inputs and settings"), "lll", [row for step in steps for row in _step_rows(step)]
+        ("job", "step", "inputs and settings"),
+        "lll",
+        [row for step in steps for row in _step_rows(step, history)],
     )
 
 
-def _step_rows(step: PastJob) -> Iterator[tuple[str, str, str]]:
+def _step_rows(step: PastJob, history: History) -> Iterator[tuple[str, str, str]]:
     """Yield the table rows (job, step, settings) for one job and for each of its blocks."""
     blocks = [block for block in step.config.get("blocks") or () if isinstance(block, Mapping)]
-    settings = [f"{name}: {label}" for name, label in step.inputs.items()]
+    settings = [f"{name}: {_mask_name(label, history)}" for name, label in step.inputs.items()]
     # The options of custom code are left out, because they may hold anything, such as an API key.
     if is_built_in(step.entry):
         settings += _settings(step.config)

@@ -14,7 +14,8 @@ every document that *answers* to an announced key becomes a hit too. These are t
     text        the text itself, for tokenized documents that have no id
 
 Ids without a URL, such as 5, can recur in other files. For such a document, a name, whole or member key
-counts only if the two texts overlap.
+counts only if the two texts overlap. A name has the same key before and after the block ``pii`` has given
+pseudonyms to its parts.
 """
 
 import base64
@@ -31,9 +32,11 @@ from numpy.typing import NDArray
 from tokenmill.data.code.parts import split_files
 from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
+from tokenmill.data.pseudonyms import replace_all_parts
 from tokenmill.data.removal.earlier import hash_signed
 from tokenmill.data.removal_rules.rules import Rules, digest_document, fold_text, is_markup, list_member_ids
 from tokenmill.errors import FormatError
+from tokenmill.run_folder.reporting.masking import Mask
 
 Grams = NDArray[np.uint64]
 """The sorted, distinct hashes of a text's word n-grams."""
@@ -161,6 +164,11 @@ def hash_key(*parts: object) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
 
 
+def _hash_name(kind: str, document_id: str, url: str) -> int:
+    """Return the key of an id and a URL, whether or not the block ``pii`` has replaced parts of them."""
+    return hash_key(kind, replace_all_parts(document_id), replace_all_parts(url))
+
+
 def list_wholes(document_id: str) -> Iterator[str]:
     """Yield the ids of the documents that a document may have been cut from, nearest first.
 
@@ -181,8 +189,8 @@ def list_answered_keys(document: Document, job: str) -> dict[int, str]:
     if not document.id:
         return {hash_key("text", fold_text(document.text)): "text"} if document.text else {}
     base_id = original_id(document.id)
-    keys = {hash_key("name", name, document.url): "name" for name in (base_id, *list_wholes(base_id))}
-    keys[hash_key("whole", base_id, document.url)] = "whole"
+    keys = {_hash_name("name", name, document.url): "name" for name in (base_id, *list_wholes(base_id))}
+    keys[_hash_name("whole", base_id, document.url)] = "whole"
     keys = dict.fromkeys(_read_members(document), "member") | keys
     if cluster := _find_cluster(document, job):
         kind = "duplicate" if _is_dropped_duplicate(document) else "survivor"
@@ -199,7 +207,7 @@ def _read_members(document: Document) -> dict[int, list[str]]:
         texts = [document.text] * len(ids)
     members: dict[int, list[str]] = {}
     for name, text in zip(ids, texts, strict=True):
-        members.setdefault(hash_key("name", original_id(name), document.url), []).append(text)
+        members.setdefault(_hash_name("name", original_id(name), document.url), []).append(text)
     return members
 
 
@@ -320,9 +328,10 @@ def _build_hit(document: Document, path: str, job: str, causes: list[tuple[str, 
     kinds = {kind for kind, _ in causes}
     is_matched_by_url = bool(document.url) and not kinds.isdisjoint(("domain", "url"))
     keys = []
-    if document.id and not is_matched_by_url:  # a domain or URL entry matches all copies directly
-        keys.append(hash_key("name", original_id(document.id), document.url))
-        keys += [hash_key("whole", whole, document.url) for whole in list_wholes(document.id)]
+    # A domain or URL entry matches all copies directly, unless the block `pii` may have changed their URL.
+    if document.id and (not is_matched_by_url or Mask().text(document.url) != document.url):
+        keys.append(_hash_name("name", original_id(document.id), document.url))
+        keys += [_hash_name("whole", whole, document.url) for whole in list_wholes(document.id)]
     if cluster := _find_cluster(document, job):
         # A cluster that matches a document of an earlier run has no survivor, because all of its documents
         # were dropped in favour of that one.

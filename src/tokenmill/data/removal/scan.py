@@ -26,6 +26,7 @@ import zstandard
 from tokenmill import storage
 from tokenmill.data.copy_ids import original_id
 from tokenmill.data.document import Document
+from tokenmill.data.pseudonyms import replace_all_parts
 from tokenmill.data.removal.earlier import EarlierDuplicates, find_earlier_duplicates, measure_comparisons
 from tokenmill.data.removal.excerpts import Traces, describe_traces
 from tokenmill.data.removal.exports import ExportSources
@@ -131,15 +132,15 @@ class ScanResult:
     def group_hits(self) -> list[list[DocumentHit]]:
         """Group the hits by document, so that each group holds one document's parts and copies."""
         hits = self.list_hits()
-        hit_names = {(original_id(hit.id), hit.url) for hit in hits}
+        hit_names = {_name_copies(original_id(hit.id), hit.url) for hit in hits}
         groups: dict[object, list[DocumentHit]] = {}
         group_key_by_text: dict[int, object] = {}
         # Handle the hits with an id first, so that a hit without one can join the group with the same text.
         for hit in sorted(hits, key=lambda hit: not hit.id):
             if hit.id:
                 # A part joins the outermost document that it was cut from, if that document is a hit too.
-                parent_ids = [parent for parent in list_wholes(hit.id) if (parent, hit.url) in hit_names]
-                group_key: object = (parent_ids[-1] if parent_ids else original_id(hit.id), hit.url)
+                names = (_name_copies(name, hit.url) for name in (original_id(hit.id), *list_wholes(hit.id)))
+                group_key: object = [name for name in names if name in hit_names][-1]
                 group_key_by_text.setdefault(hit.text_key, group_key)
             else:
                 group_key = group_key_by_text.setdefault(hit.text_key, hit.text_key)
@@ -167,6 +168,11 @@ class ScanResult:
     def check_intact(self, runner: StepRunner) -> None:
         """Raise ``FormatError`` if any file with hits no longer matches its committed checksum."""
         list(runner.run(run_check, None, [self.files.files[path].to_item() for path in self.hits]))
+
+
+def _name_copies(document_id: str, url: str) -> tuple[str, str]:
+    """Return a name that a document's copies share, although the block ``pii`` may have changed some."""
+    return replace_all_parts(document_id), replace_all_parts(url)
 
 
 @pass_step("check", seconds_per_gb=2)

@@ -33,7 +33,7 @@ from tokenmill.recipes.corpus.earlier_filters import refuse_forgotten_filters
 from tokenmill.recipes.draft import RecipeDraft, is_shipped, paths_of
 from tokenmill.recipes.given_tokenizer import replacing_inputs
 from tokenmill.recipes.overrides import find_job_overrides
-from tokenmill.recipes.run_documents import list_cleaning_steps, resolve_run_folder
+from tokenmill.recipes.run_documents import resolve_run_folder
 from tokenmill.run_folder.changes import is_unchanged
 from tokenmill.run_folder.files.marks import released_ports
 from tokenmill.run_folder.files.paths import is_run
@@ -169,7 +169,7 @@ def continue_earlier_runs(draft: RecipeDraft) -> RecipeDraft:
     draft = _with_index(draft, comparing_job, runs)
     # These checks need the complete configs, so they run after the recipe is built.
     hash_check = functools.partial(_refuse_other_hashes, runs, signing_job, where)
-    checks = [hash_check, functools.partial(_warn_of_less_cleaning, runs[0])]
+    checks = [hash_check]
     has_typed_languages = any(override.path[-1] == "languages" for override in draft.overrides)
     if draft.language is None and not has_typed_languages:
         checks.append(functools.partial(_refuse_forgotten_languages, runs[0]))
@@ -473,19 +473,6 @@ def _refuse_forgotten_languages(run: _EarlierRun, recipe: Recipe) -> None:
             where=run.url,
             fix=f"name the languages of this run: --language {','.join(sorted(earlier_languages))}, "
             f"or --language {','.join(sorted(new_languages))}",
-        )
-
-
-def _warn_of_less_cleaning(run: _EarlierRun, recipe: Recipe) -> None:
-    """Warn if the recipe lacks a cleaning step of a run, as when ``--evaluation-sets`` is forgotten."""
-    given = [name for name, urls in read_run(run.url)["recipe"]["inputs"].items() if urls]
-    earlier_steps = list_cleaning_steps([folder.job for folder in run.folders.values()], given)
-    new_steps = list_cleaning_steps(recipe.jobs, [name for name, urls in recipe.inputs.items() if urls])
-    if missing := sorted(earlier_steps - new_steps):
-        _log.warning(
-            "warning: %s had %s, but this run does not. Options are not inherited, so pass them again",
-            run.url,
-            " and ".join(missing),
         )
 
 

@@ -373,6 +373,14 @@ class Job:
         return values
 
 
+def list_blocks(config: object, kind: str) -> list[Mapping[str, Any]]:
+    """Return the blocks of one kind in a job's config, which may have any shape."""
+    blocks = config.get("blocks") if isinstance(config, Mapping) else None
+    if not isinstance(blocks, list | tuple):
+        return []
+    return [block for block in blocks if isinstance(block, Mapping) and block.get("kind") == kind]
+
+
 @dataclass(frozen=True, kw_only=True)
 class Result:
     """Output port of a complete job of another run."""

@@ -21,6 +21,7 @@ from tokenmill.operations.watch import JobView
 from tokenmill.run_folder.evidence.records import AttemptRecord
 from tokenmill.run_folder.reporting import units
 from tokenmill.run_folder.reporting.markup import Html, choices, join, link, note, pill, section, table, tag
+from tokenmill.run_folder.reporting.masking import Mask
 from tokenmill.run_folder.reporting.page import meter
 
 _PAGE_SIZE = 50
@@ -42,7 +43,11 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     if query.text("shard"):
         shard = query.count("shard")
         records = [record.stored for record in run.read_attempts(job) if record.shard == shard]
-        return [*parts, _render_explanation(run, job, f"{job}/{shard}"), attempt_table(records, job, query)]
+        return [
+            *parts,
+            _render_explanation(run, job, f"{job}/{shard}"),
+            attempt_table(run, records, job, query),
+        ]
     pages = {"shards": job_query.address(), "figures, outputs and options": job_query.address(part="report")}
     if query.text("part"):
         report = run.report()
@@ -103,6 +108,9 @@ def _render_explanation(run: OpenRun, job: str, target: str) -> Html:
             return note("This page cannot query the queue of a custom executor; use `tokenmill explain`.")
         executor = SlurmExecutor(Site(name="ui"), only_look=True) if is_slurm else LocalExecutor()
         sentences = explain(run.url, target, executor).sentences
+        mask = run.find_mask(job)
+        if mask and status.state == "failed":  # the error may quote a document
+            sentences = mask.value(sentences)
         as_of = "" if is_complete else note(f"As of {units.moment(time.time())}.")
         return join(*(tag("p.sentence", sentence) for sentence in sentences), as_of)
 
@@ -166,7 +174,7 @@ def _list_shard_states(run: OpenRun, job: str, attempts: Mapping[int, Sequence[A
     return [states.get(shard, "waiting") for shard in range(status.num_shards or 0)]
 
 
-def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) -> Html:
+def attempt_table(run: OpenRun, records: Sequence[Mapping[str, Any]], job: str, query: Query) -> Html:
     """Return a page of attempts, with a link to each one's log."""
     shown, pages = paginate(records, query, _PAGE_SIZE)
     rows = (
@@ -175,7 +183,7 @@ def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) 
             attempt.rank,
             units.moment(attempt.started),
             pill("error" if attempt.outcome == "forgiven" else attempt.outcome),
-            *_attempt_cells(attempt, job, query),
+            *_attempt_cells(attempt, job, query, run.find_mask(job)),
         ]
         for attempt in map(AttemptRecord, shown)
     )
@@ -183,10 +191,10 @@ def attempt_table(records: Sequence[Mapping[str, Any]], job: str, query: Query) 
     return section("Attempts", table(columns, rows), pages)
 
 
-def _attempt_cells(record: AttemptRecord, job: str, query: Query) -> list[object]:
+def _attempt_cells(record: AttemptRecord, job: str, query: Query, mask: Mask | None) -> list[object]:
     """Return the table cells for an attempt's node, duration, log and error."""
     seconds = "" if record.seconds is None else units.duration(record.seconds)
-    error = _shorten(record.failure.message)
+    error = _shorten(mask.text(record.failure.message) if mask else record.failure.message)
     return [record.host, seconds, link(record.attempt, log_address(record.stored, job, query)), error]
 
 

@@ -22,5 +22,5 @@ def render(run: OpenRun, query: Query) -> list[Html]:
     return [
         job_selector,
         section(title, note(f"attempt {record.attempt} on {record.host}"), log_container),
-        attempt_table([attempt.stored for attempt in newest_first], job, query),
+        attempt_table(run, [attempt.stored for attempt in newest_first], job, query),
     ]
