@@ -95,6 +95,18 @@ def test_finished_command_is_refused_if_its_input_folder_gained_a_file_while_it_
     assert "NOTHING RUNS" in submit(*words).stderr
 
 
+@pytest.mark.parametrize("num_files", [pytest.param(1, id="small"), pytest.param(1001, id="large")])
+@pytest.mark.slow_except("small")
+def test_named_output_inside_the_input_folder_is_no_change_of_the_input(num_files):
+    make_corpus(num_files)
+    script = 'mkdir "$3"; echo result >"$3/part"'
+    words = ("--", "bash", "-c", script, "--data", "corpus", "--output_dir", "corpus/processed")
+    submit(*words)
+    assert "NOTHING RUNS" in submit(*words).stderr
+    Path("corpus/0").write_text("edited")
+    assert "corpus" in submit(*words, code=1).stderr
+
+
 @pytest.mark.parametrize(
     ("num_files", "script"),
     [

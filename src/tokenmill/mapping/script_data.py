@@ -15,7 +15,7 @@ from tokenmill import storage
 from tokenmill.errors import TokenmillError
 from tokenmill.executors.frozen.archives import MAX_DATA_BYTES, is_private
 from tokenmill.executors.frozen.script_history import is_written_by_run, read_periods
-from tokenmill.executors.frozen.scripts import list_data_paths, list_input_paths
+from tokenmill.executors.frozen.scripts import list_data_paths, list_input_paths, list_output_paths
 from tokenmill.mapping.item_files import (
     NODE_FOLDERS,
     FileVersion,
@@ -28,6 +28,7 @@ from tokenmill.mapping.unwatched_data import (
     DataDigests,
     digest_paths,
     has_input_folder_changed,
+    is_below,
     list_changed_paths,
 )
 from tokenmill.run_folder.ledger import JobFolder
@@ -57,17 +58,21 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
     watched = [path for path in paths if not path.startswith(NODE_FOLDERS)]
     watch = FileWatch(ItemPaths(own=(), shared=watched), FolderVersions(folder.run_url))
     inputs = list_input_paths(command, working_dir)
-    stamps = _stamp_inputs(inputs)
+    outputs = [
+        os.path.normpath(os.path.join(working_dir, path)) for path in list_output_paths(command, working_dir)
+    ]
+    stamps = {path: stamp for path, stamp in _stamp_inputs(inputs).items() if not is_below(path, outputs)}
     folders_before = _list_small_folders(inputs, folder.run_url)
     start = time.time()
     yield
     folders_after = _list_small_folders(inputs, folder.run_url)
     if existing := list(filter(os.path.exists, paths)):
         edited = [path for path, stamp in stamps.items() if _read_stamp(path) not in (stamp, None)]
-        edited += _list_grown_folders(folders_before, folders_after)
+        edited += _list_grown_folders(folders_before, folders_after, outputs)
         record = {
             "paths": existing,
             "inputs": inputs,
+            "outputs": outputs,
             "period": [start, time.time()],
             "edited_inputs": edited,
         }
@@ -85,24 +90,31 @@ def record_named_data(folder: JobFolder, command: Sequence[str], working_dir: st
 
 
 def _list_small_folders(paths: Sequence[str], run_url: str) -> dict[str, LocalFiles]:
-    """Return the files of each small folder among some paths, unless it holds the run or is like /tmp."""
+    """Return the files of each small folder among some paths, unless it holds the work or is like /tmp."""
     folders = [path for path in paths if os.path.isdir(path) and not os.stat(path).st_mode & stat.S_ISVTX]
     return {
-        path: list_folder(path) for path in folders if not holds_any(path, [run_url]) and has_few_files(path)
+        path: list_folder(path)
+        for path in folders
+        if not holds_any(path, (".", run_url)) and has_few_files(path)
     }
 
 
-def _list_grown_folders(before: Mapping[str, LocalFiles], after: Mapping[str, LocalFiles]) -> list[str]:
+def _list_grown_folders(
+    before: Mapping[str, LocalFiles], after: Mapping[str, LocalFiles], outputs: Sequence[str]
+) -> list[str]:
     """Return the folders that have gained data, given two results of ``_list_small_folders``.
 
-    A folder that had no data does not count, since the command has filled it, as with a download.
+    A folder that had no data does not count, since the command has filled it, as with a download. Files below
+    the command's named ``outputs`` do not count either.
     """
     grown = []
     for path, files in before.items():
         names = _name_data_files(files)
         if not (names and os.path.isdir(path)):
             continue
-        if path not in after or _name_data_files(after[path]) - names:
+        files_after = after[path] if path in after else list_folder(path)
+        added = _name_data_files(files_after) - names
+        if any(not is_below(os.path.join(path, name), outputs) for name in added):
             grown.append(path)
     return grown
 
@@ -164,7 +176,8 @@ def list_changed_data(folder: JobFolder) -> list[str]:
         last_end = max(end for _, end in periods)
         changed.update(list_changed_paths(record["paths"], [(digests, last_end)], periods, folder.run_url))
         changed.update(record.get("edited_inputs", []))
+        outputs = record.get("outputs", [])
         for path in input_folders:
-            if has_input_folder_changed(path, digests.get(path), periods, folder.run_url):
+            if has_input_folder_changed(path, digests.get(path), periods, folder.run_url, outputs):
                 changed.add(path)
     return sorted(changed)

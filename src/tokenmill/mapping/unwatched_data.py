@@ -66,15 +66,17 @@ def list_changed_paths(
 
 
 def has_input_folder_changed(
-    path: str, recorded: DataDigests | None, periods: _Periods, run_url: str
+    path: str, recorded: DataDigests | None, periods: _Periods, run_url: str, outputs: Sequence[str]
 ) -> bool:
     """Return whether an unwatched folder that is known to be an input has changed since the work began.
 
     ``list_changed_paths`` would take the folder for an output if it changed during one of the ``periods``.
+    Files below the command's named ``outputs`` are left out.
     """
     if not (recorded or _is_unwatched(path, run_url)):
         return False
-    visible, _ = _list_files(path)
+    files, _ = _list_files(path)
+    visible = {name: status for name, status in files.items() if not is_below(f"{path}/{name}", outputs)}
     if recorded is None:  # the job may have filled the folder, as with a download
         last_end = max(end for _, end in periods)
         return any(status.st_mtime > last_end for status in visible.values())
@@ -83,6 +85,11 @@ def has_input_folder_changed(
     first_start = min(start for start, _ in periods)
     statuses = {**visible, **_list_folders(path, visible)}
     return any(status.st_ctime > first_start for status in statuses.values())
+
+
+def is_below(path: str, folders: Iterable[str]) -> bool:
+    """Return whether an absolute path is one of some folders, or is inside one. Links are not followed."""
+    return any(f"{path}/".startswith(os.path.join(folder, "")) for folder in folders)
 
 
 def _is_unwatched(path: str, run_url: str) -> bool:

@@ -199,10 +199,8 @@ class HubStore:
         if sizes and commit_url not in self._client.cached_commits:
             has_weights = any(path.endswith(WEIGHT_SUFFIXES) for path in sizes)
             try:
-                if has_weights or is_offline():
-                    _quick_lookup(lambda store: store._ask_commit(place))
-                else:  # retry, or one failed request would make the model seem to have no weights
-                    self._ask_commit(place)
+                # One failed request must not make a model seem to have no weights.
+                _check_commit(place, num_tries=1 if has_weights else 2)
             except (InputError, NetworkError) as error:
                 self._client.cached_commits[commit_url] = place.revision
                 note_cached_commit(place.repository, place.revision, error)
@@ -349,7 +347,7 @@ def find_model(name: str, revision: str = "") -> str:
 
 def check_repository(url: str) -> None:
     """Check with one quick try that a repository exists. Raises the errors of ``find_model``."""
-    _quick_lookup(lambda store: store._ask_commit(HubPath.of(url)))
+    _check_commit(HubPath.of(url), num_tries=1)
 
 
 def find_current_commit(url: str) -> str:
@@ -358,6 +356,16 @@ def find_current_commit(url: str) -> str:
         return _quick_lookup(lambda store: store._ask_commit(HubPath.of(url)))
     except (InputError, NetworkError):
         return ""
+
+
+def _check_commit(place: HubPath, *, num_tries: int) -> None:
+    """Ask the Hub for a commit, with some quick tries. Raises as ``find_model`` does."""
+    try:
+        _quick_lookup(lambda store: store._ask_commit(place))
+    except NetworkError:
+        if num_tries == 1:
+            raise
+        _check_commit(place, num_tries=num_tries - 1)
 
 
 def _quick_lookup(lookup: Callable[[HubStore], str]) -> str:

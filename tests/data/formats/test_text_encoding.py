@@ -100,7 +100,7 @@ def test_rare_invalid_texts_are_stray_bytes_only_if_the_other_texts_show_utf8(
 
 @pytest.mark.parametrize("name", ["a.txt", "a.html"])
 @pytest.mark.parametrize("padding", [0, 70_000], ids=["in the head", "after the head"])
-@pytest.mark.parametrize("text", ["café", LATIN[0]])
+@pytest.mark.parametrize("text", ["été déjà", RUSSIAN[0]])
 def test_named_encoding_leaves_a_utf8_file_with_a_stray_byte_alone(
     tmp_path: Path, whole: Whole, name: str, padding: int, text: str
 ) -> None:
@@ -110,6 +110,15 @@ def test_named_encoding_leaves_a_utf8_file_with_a_stray_byte_alone(
     [document] = read_documents(whole(path), ReaderConfig(encoding="cp1252"), account)
     assert document.text[padding:] == f"{text} \ufffd end"
     assert account.noted == {"replaced_bytes": 1}
+
+
+@pytest.mark.parametrize(("text", "encoding"), [("模型", "gbk"), ("Він", "cp1251")])
+def test_named_encoding_applies_to_a_word_with_one_pair_of_bytes_that_is_valid_utf8(
+    tmp_path: Path, whole: Whole, text: str, encoding: str
+) -> None:
+    path = tmp_path / "a.jsonl"
+    path.write_bytes(f'{{"text": "{"a" * 70_000}"}}\n{{"text": "{text}"}}\n'.encode(encoding))
+    assert list(read_documents(whole(path), ReaderConfig(encoding=encoding)))[1].text == text
 
 
 @pytest.mark.parametrize("encoding", ["", "utf-8", "UTF8", "cp1252"])

@@ -45,11 +45,13 @@ def count_sequences(data: bytes) -> ByteCounts:
 def is_mostly_utf8(data: bytes) -> bool:
     r"""Return whether a text has valid non-ASCII characters, and no more than stray bytes beside them.
 
-    >>> is_mostly_utf8("déjà".encode() + b"\xff"), is_mostly_utf8("café".encode("cp1252"))
+    One or two valid characters are not enough, since text in other encodings has some by chance.
+
+    >>> is_mostly_utf8("été déjà".encode() + b"\xff"), is_mostly_utf8("模型".encode("gbk"))
     (True, False)
     """
     counts = count_sequences(data)
-    return counts.num_valid > 0 and not counts.is_other_encoding
+    return counts.num_valid > 0 and counts.num_valid >= _MIN_VALID * counts.num_invalid
 
 
 def names_utf8(encoding: str) -> bool:
