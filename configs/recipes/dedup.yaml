@@ -18,6 +18,7 @@ inputs:
 options:
   - {name: threshold, key: jobs.signatures.config.threshold, help: Jaccard similarity from which documents are duplicates.}
   - text-column
+  - filter
 
 jobs:
   signatures:

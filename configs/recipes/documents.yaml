@@ -10,6 +10,7 @@
 # - Only some languages: --language de,en
 # - Tables with different columns: --data 'news.csv#text=body' 'faq.jsonl#text=answer'
 # - Clean and tokenize too: --remove-pii --evaluation-sets exam.jsonl --vocab-size 32000
+# - A filter of your own: --filter rules.py:judge
 # - Add another month: --earlier runs/january
 name: documents
 
@@ -30,6 +31,7 @@ inputs:
 options:
   - language
   - text-column
+  - filter
   - name: where
     key: jobs.where.config.blocks.where.condition
     help: Keep only the rows that meet a condition, such as "score >= 3".

@@ -21,7 +21,7 @@ inputs:
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
 
-options: [minutes, language, text-column, vocab-size, seq-len, steps, lr, batch-size, report-to, seed]
+options: [minutes, language, text-column, filter, vocab-size, seq-len, steps, lr, batch-size, report-to, seed]
 
 jobs:
   # Drops only documents that are mostly repetition. Languages are annotated and counted; to keep one alone:

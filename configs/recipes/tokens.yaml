@@ -14,6 +14,7 @@ inputs:
 
 options:
   - text-column
+  - filter
   - vocab-size
   - validation-share
   - name: only-merged

@@ -27,7 +27,7 @@ inputs:
   # (docs/reference/deduplication.md).
   earlier: []
 
-options: [language, vocab-size, validation-share]
+options: [language, filter, vocab-size, validation-share]
 
 jobs:
   # The cheapest tests come first: address, language of the page, then its text and the language of that.

@@ -21,7 +21,6 @@ _SHRINKING = (
     (r"tokenmill doctor (?!.*--dry-run)", ["--gpus-per-node 0"], "the cluster only pretends to have GPUs"),
     (_REAL_RUN + "own-model", ["--minutes 0.02", "--max-heldout-documents 2"], "a shorter training and test"),
     (_REAL_RUN + "own-model .*sample://pages.* -o ", ["--data my-texts"], "an earlier run reads the sample"),
-    (_REAL_RUN + "own-model .*sample://pages", ["--extractor fast"], "trafilatura takes a minute"),
     (_REAL_RUN + "(sft|dpo) (?!.*--stop-at-step)", ["--steps 2"], "a shorter training"),
     (
         _REAL_RUN + "llama-10m .*--steps",

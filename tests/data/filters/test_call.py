@@ -1,10 +1,11 @@
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import pytest
 
 from tokenmill.config.values import build
-from tokenmill.data.document import Document
+from tokenmill.data.document import Document, to_line
 from tokenmill.data.filters.call import Call, CallConfig
 from tokenmill.errors import ConfigError
 
@@ -72,3 +73,32 @@ def keep_long(document):  # noqa: RET503
 def test_function_that_returns_only_true_or_none_is_refused():
     with pytest.raises(ConfigError, match="only True or None"):
         CallConfig(function=f"{__name__}.keep_long")
+
+
+def store_scores(document: Document) -> bool:
+    scores = {"score": np.float32(0.7), "flags": [np.True_, np.int64(3)], "column": np.eye(2)[:, 0]}
+    document.metadata.update(scores)
+    return True
+
+
+def test_numpy_values_in_metadata_become_plain_values_for_later_blocks_and_writers() -> None:
+    judged = Document(id="a", text="")
+    Call(CallConfig(function=f"{__name__}.store_scores")).judge(judged)
+    assert repr(judged.metadata) == "{'score': 0.7, 'flags': [True, 3], 'column': [1.0, 0.0]}"
+    assert b'{"score":0.7}' in to_line(Document(id="a", text="", metadata={"score": np.float32(0.7)}))
+
+
+@dataclass
+class Longer:
+    length: int = 3
+
+    def judge(self, document: Document) -> bool:
+        return len(document.text) > self.length
+
+
+LONGER_THAN_5 = Longer(5)
+
+
+@pytest.mark.parametrize(("name", "reason"), [("Longer", None), ("LONGER_THAN_5", "not_kept")])
+def test_call_block_takes_a_class_or_an_object_with_judge(name: str, reason: str | None) -> None:
+    assert Call(CallConfig(function=f"{__name__}:{name}")).judge(Document(id="a", text="four")) == reason

@@ -151,7 +151,7 @@ def test_custom_block_process_method_can_split_documents_and_keep_state() -> Non
         ({"kind": "mine.rules.Short"}, r"no module 'mine'[^$]*PYTHONPATH[^$]*fix: export PYTHONPATH="),
         ({"kind": f"{HERE}.Shrt"}, r"no class 'Shrt'[^$]*did you mean 'Short'"),
         ({"kind": f"{HERE}.judge"}, r"no class 'judge'[^$]*fix: {kind: lambda, function: "),
-        ({"kind": "lambda", "function": f"{HERE}.Short"}, r"no function 'Short'[^$]*fix: {kind: "),
+        ({"kind": "lambda", "function": f"{HERE}.Lines"}, r"no function 'Lines'[^$]*fix: {kind: "),
         ({"kind": f"{HERE}.Short", "min_word": 2}, r"unknown key 'min_word'[^$]*did you mean 'min_words'"),
         (
             {"kind": f"{HERE}.Short", "min_words": "2"},

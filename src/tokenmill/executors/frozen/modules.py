@@ -39,6 +39,10 @@ _DOTTED = re.compile(r"[^\W\d]\w*([.:][^\W\d]\w*)+")
 _FILE_NAME = re.compile(r"[\w.-][\w ./-]{0,200}")
 _READS_FILES = re.compile(rb"__file__|__path__|importlib|pkgutil")
 """Matches source that may read files next to itself."""
+_READ_FILE = re.compile(
+    rb"""\bopen\(["']([^"']+)["'](?:\)|, *["']r[bt]?["']|, *encoding)|\bPath\(["']([^"']+)["']\)\.read_"""
+)
+"""Matches source that reads a file by a literal path, as ``open("words.txt")`` does."""
 _COMPUTES_IMPORTS = re.compile(rb"import_module|__import__|pkgutil|import \*")
 """Matches source that may import modules whose names are not in an import statement."""
 _INSTALLED = re.compile(r"/(site|dist)-packages/")
@@ -69,8 +73,8 @@ class UserModules:
         self._files: dict[str, SourceFile] = {}
         self._needs: dict[str, tuple[list[str], list[str]]] = {}
         """The results of ``_needs_of``, by path."""
-        self._large_files: dict[str, list[str]] = {}
-        """The data files that a module names and that are too large to be copied, by the module's path."""
+        self._uncopied_files: dict[str, list[str]] = {}
+        """The data files that a module names but that are not copied, by the module's path."""
         self.places: dict[str, str] = {}
         self.skipped: dict[str, str] = {}
 
@@ -101,14 +105,14 @@ class UserModules:
         """Find what a job's code needs but no snapshot holds.
 
         Returns:
-            The top-level names that may be installed packages, and the large data files that modules name.
+            The top-level names that may be installed packages, and the data files that are not copied.
         """
         names = list_code_names(job)
         sources = [path for path in self._follow(names, with_siblings=False) if path in self._needs]
         imports = [name for path in sources for name in self._needs[path][0]]
         tops = {name.partition(".")[0] for name in (*names, *imports)}
-        large_files = [file for path in sources for file in self._large_files[path]]
-        return tops - {"tokenmill", *self.places, *sys.stdlib_module_names}, large_files
+        uncopied_files = [file for path in sources for file in self._uncopied_files[path]]
+        return tops - {"tokenmill", *self.places, *sys.stdlib_module_names}, uncopied_files
 
     def script_files(self, job: Job, *, with_siblings: bool = True) -> dict[str, SourceFile]:
         """Return the Python files that the command of a script job runs or imports, by their paths."""
@@ -292,7 +296,10 @@ class UserModules:
             imports, literals = _names_in(source, package)
             named_files = _named_files(self._files[path], literals) if _READS_FILES.search(source) else []
             data_files = [file for file in named_files if os.path.getsize(file) <= MAX_DATA_BYTES]
-            self._large_files[path] = [file for file in named_files if file not in data_files]
+            # A path that is relative to the working directory is read in place, so its file needs no copy.
+            read_names = [os.fsdecode(b"".join(groups)) for groups in _READ_FILE.findall(source)]
+            watched_files = {*named_files, *_named_files(self._files[path], read_names)}
+            self._uncopied_files[path] = sorted(watched_files.difference(data_files))
             self._needs[path] = ([*imports, *_dotted_names(sorted(literals))], data_files)
         return self._needs[path]
 

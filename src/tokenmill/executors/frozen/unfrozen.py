@@ -4,7 +4,7 @@
 job's code. There are three kinds:
 
 * a file that the options of a custom job or block name, such as ``words_file: bad.txt``;
-* a data file that a module names, and that is too large to be copied;
+* a data file that a module names, and that is too large to be copied or is opened by its path;
 * a package that was installed from a folder or a repository, as by ``pip install .``.
 """
 
@@ -40,8 +40,8 @@ class UnfrozenCode:
     def digests(self, job: Job) -> dict[str, str]:
         """Return the digest of each file by its absolute path, and of each package by its description."""
         job = with_identifying_options(job)
-        names, large_files = self._modules.find_unfrozen(job)
-        paths = {*large_files, *map(os.path.abspath, list_custom_paths(job))}
+        names, data_files = self._modules.find_unfrozen(job)
+        paths = {*data_files, *map(os.path.abspath, list_custom_paths(job))}
         digests = {path: self._digest_file(path) for path in sorted(paths) if self._is_input(path)}
         for top in sorted(names):
             if top in self._package_digests:

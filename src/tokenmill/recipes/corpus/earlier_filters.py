@@ -10,6 +10,7 @@ from typing import Any
 
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError
+from tokenmill.recipes.custom_filter import FILTER_BLOCKS, FILTER_JOB
 from tokenmill.recipes.draft import RecipeDraft, is_shipped
 from tokenmill.run_folder.jobs.job import Job, Recipe
 from tokenmill.run_folder.reading import folders_of, read_run
@@ -32,6 +33,7 @@ def refuse_forgotten_filters(run_url: str, draft: RecipeDraft, recipe: Recipe) -
     if not is_shipped(draft.place.source) or earlier_recipe["name"] != recipe.name:
         return
     changes = _compare_lists(earlier_recipe["inputs"], draft, recipe)
+    changes += _compare_custom_filters(earlier_recipe["jobs"], draft)
     earlier_options = _list_filter_options(folder.job for folder in folders_of(run_url).values())
     new_options = _list_filter_options(recipe.jobs)
     typed_options = [override for override in draft.overrides if override.path[0] == "jobs"]
@@ -67,6 +69,20 @@ def _compare_lists(
     key = f"inputs.{_LISTS_INPUT}"
     default_lists = list(recipe.inputs.get(_LISTS_INPUT, ()))
     return [(Override.from_value(key, earlier_lists), Override.from_value(key, default_lists))]
+
+
+def _compare_custom_filters(
+    earlier_jobs: Sequence[Mapping[str, Any]], draft: RecipeDraft
+) -> list[tuple[Override, Override]]:
+    """Return the overrides with and without the earlier run's ``--filter``, if this command has none."""
+    if any(override.path[:2] == FILTER_BLOCKS[:2] for override in draft.overrides):
+        return []
+    key = ".".join(FILTER_BLOCKS)
+    return [
+        (Override.from_value(key, job["config"]["blocks"]), Override.from_value(key, []))
+        for job in earlier_jobs
+        if job["name"] == FILTER_JOB
+    ]
 
 
 def _list_filter_options(jobs: Iterable[Job]) -> dict[tuple[str, str], tuple[str, Any]]:

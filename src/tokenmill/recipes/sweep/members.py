@@ -16,6 +16,7 @@ from tokenmill.config.values import Place, unknown
 from tokenmill.config.yaml_values import Override
 from tokenmill.errors import ConfigError, InputError
 from tokenmill.recipes.building import build_job, with_added_jobs
+from tokenmill.recipes.custom_filter import FILTER_JOB
 from tokenmill.recipes.draft import RecipeDraft
 from tokenmill.recipes.sweep.gathering import add_gathering_jobs, find_gathering_jobs
 from tokenmill.recipes.sweep.merging import Member, MergedMembers
@@ -163,7 +164,7 @@ def _may_name_copy(path: config_values.Path, section: SweepSection, written: Rec
     This requires a job name that is not in the file. If the section ``benchmarks`` may add jobs, the name
     must also contain a label of the sweep.
     """
-    if path[0] != "jobs" or len(path) < 2 or path[1] in written.jobs:
+    if path[0] != "jobs" or len(path) < 2 or path[1] in (*written.jobs, FILTER_JOB):
         return False
     if written.benchmarks is None:
         return True
