@@ -18,8 +18,7 @@ inputs:
   # Blocklists of domains, URLs and words: the small open one of this project, or yours, such as the blacklists of
   # the University of Toulouse, unpacked: --url-lists blacklists
   url_lists: configs/data/url_lists
-  # For decontamination, suites or benchmarks by name, or files: documents that share an n-gram with an item are
-  # dropped.
+  # For decontamination, suites or benchmarks by name, or files: documents that hold an item are dropped.
   evaluation_sets: []
   # A tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub; else one is trained.
   tokenizer: []
@@ -94,11 +93,10 @@ jobs:
       blocks:
         - {kind: pii, in_code: drop}
 
-  # Decontamination, if evaluation sets are given: n-grams of 12 words (arXiv 2005.14165, appendix C, takes 13).
+  # Decontamination, if evaluation sets are given (docs/reference/filtering.md).
   items:
     entry: tokenmill.data.decontaminate_jobs.run_index
     inputs: {items: evaluation_sets}
-    config: {ngram_words: 12}
     sharding: {mode: whole}
   decontaminate:
     entry: tokenmill.data.decontaminate_jobs.run_filter
