@@ -19,8 +19,7 @@ language: null  # all languages; or only one, or a list: de, [de, en, zh]
 inputs:
   documents: null  # files or folders; try sample://pages
   robots_txt: []  # WARC files with robots.txt records, or none; else the dump's own (docs/reference/compliance.md)
-  # For decontamination, suites or benchmarks by name, or files: documents that share an n-gram with an item are
-  # dropped.
+  # For decontamination, suites or benchmarks by name, or files: documents that hold an item are dropped.
   evaluation_sets: []
   # Tokenize with a tokenizer that exists: a tokenizer.json, a model's folder or OWNER/NAME on the Hub.
   tokenizer: []
@@ -100,7 +99,6 @@ jobs:
   items:
     extends: web.items
     when: inputs.evaluation_sets
-    config: {split_by_script: true}  # unlike `web`, this recipe keeps every language
   decontaminate:
     extends: web.decontaminate
     when: inputs.evaluation_sets
