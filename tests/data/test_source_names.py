@@ -47,6 +47,20 @@ def test_each_listed_input_path_becomes_a_uniquely_named_mixture_source():
     assert sources(listed) == ["books", "de", "far-code", "fr.v2", "own-code", "web"]
 
 
+def test_run_and_list_of_job_outputs_have_the_sources_that_their_documents_record():
+    sources("own", "web")
+    assert sources("web") == ["books", "code"]
+    overrides = [
+        "inputs.sources=own",
+        "inputs.more=flat",
+        "jobs.tokens.inputs.documents=[read.documents, more]",
+    ]
+    Path("recipe.yaml").write_text(RECIPE.replace("{sources: null}", "{sources: null, more: null}"))
+    tokenmill.run("recipe.yaml", "list", overrides, executor="local", quiet=True)
+    folders = sorted(path.name for path in Path("list").glob("jobs/tokens-*/data/train/*"))
+    assert folders == ["books", "code", "de-1", "de-2", "fr.v2"]
+
+
 def test_overlapping_mixture_source_paths_are_rejected():
     with pytest.raises(JobError, match="in two of the listed sources"):
         sources("[own, own/code]")

@@ -192,7 +192,6 @@ def test_wildcard_in_input_list_matches_all_copies_of_swept_job(command, tmp_pat
         ("tokens.inputs.documents=[news.documents, tokens.train]", "in its mixture"),
         ("tokenizer.inputs.documents=[news.documents, signatures.signatures]", "which holds numbers"),
         ("tokens.inputs.tokenizer=[articles, posts]", "give that input a list of paths"),
-        ("tokens+={inputs: {documents: [extra, posts]}, config: {by_source: true}}", "by_source"),
         ("read-posts.resources.cpus=2", "unknown job"),
     ],
 )

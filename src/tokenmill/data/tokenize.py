@@ -258,19 +258,17 @@ def run(config: TokenizeConfig, task: Task) -> None:
         FormatError: a document's loss spans are invalid.
     """
     tokenizer = load_document_tokenizer(task, config)
-    pieces = task.inputs(config.documents_input)
-    groups: Mapping[str, Sequence[Piece]] = {"": pieces}
-    if config.by_source:
-        groups = group_by_source(task, config.documents_input, as_listed=config.sources_as_listed)
-    account = _open_account(task, config, tokenizer)
     shards = _TokenShards(config, task, tokenizer)
-    for source, group in groups.items():
-        batches = read_lazily(group, config.reader, account, max_documents=config.batch_documents)
-        if config.by_source:
-            replaces = config.sources_as_listed or are_files_sources(task, config.documents_input)
-            batches = _with_source(batches, source, replaces=replaces)
-        shards.write(batches)
-    count_broken(task, account)
+    if config.by_source:
+        name = config.documents_input
+        replaces = config.sources_as_listed or are_files_sources(task, name)
+        account = _open_account(task, config, tokenizer)
+        for source, pieces in group_by_source(task, name, as_listed=config.sources_as_listed).items():
+            batches = read_lazily(pieces, config.reader, account, max_documents=config.batch_documents)
+            shards.write(_with_source(batches, source, replaces=replaces))
+        count_broken(task, account)
+    else:
+        shards.write(_read_shard(task, config, tokenizer))
     shards.finish()
 
 
