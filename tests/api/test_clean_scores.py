@@ -202,6 +202,27 @@ def test_an_export_keeps_its_history_and_an_external_model_is_not_searched(proje
     assert "not searched" in repr(evaluation)
 
 
+def test_published_form_of_an_item_is_seen_and_a_short_item_is_never_unseen(project, tmp_path):
+    # HellaSwag's prompt adds a label to the published question.
+    questions = [item["query"] for item in (ITEMS[0], ITEMS[1], ITEMS[30])]
+    endings = {"activity_label": make_words("label", 12), "ctx_b": "", "endings": ["yes", "no"], "label": 0}
+    rows = [{"ctx": text, "ctx_a": text, **endings} for text in questions]
+    tasks = [write_rows(tmp_path / "hellaswag.jsonl", rows)]
+    short = {
+        "id": "short",
+        "task": "short",
+        "query": "Why?",
+        "choices": [" So.", make_words("wrong", 30)],
+        "gold": 0,
+    }
+    tasks.append(write_rows(tmp_path / "short.jsonl", [short]))
+    evaluation = project.evaluate(tmp_path / "scores", project.folder / "pre", tasks=tasks)
+    assert [item["pre_seen"] for item in evaluation.items()] == [True, True, False, None]
+    counts = [(row["num_seen_items"], row["num_unseen_items"]) for row in evaluation.rows]
+    assert counts == [(2, 1), (0, 0), (None, None)]
+    assert [row["unseen_value"] is None for row in evaluation.rows] == [False, True, True]
+
+
 def test_data_that_is_gone_is_not_searched_until_it_is_back(project, tmp_path):
     [shard, *_] = output_files(folders_of(str(project.folder / "pre"))["merge"]).values()
     shutil.move(shard, tmp_path / "shard")

@@ -58,7 +58,7 @@ def build_clean_score_jobs(
             "config": plain(section.data),
             "sharding": {"mode": "count", "count": section.shards},
         }
-        inputs |= {"index": f"{_INDEX_JOB}.index", "matches": f"{_SEARCH_JOB}.matches"}
+        inputs |= {"findable": f"{_INDEX_JOB}.findable", "matches": f"{_SEARCH_JOB}.matches"}
     jobs[CLEAN_SCORES_JOB] = {
         "entry": "tokenmill.evaluation.clean.scores.run",
         "inputs": inputs,

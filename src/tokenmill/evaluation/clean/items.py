@@ -6,14 +6,17 @@ loses its few-shot examples and its system prompt, since a document need not hav
 
 import itertools
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tokenmill.data.contamination.index import EXTENSION, build_index, write_index
+from tokenmill.data.contamination.index import EXTENSION, ItemIndex, build_index, write_index
 from tokenmill.data.contamination.items import Item as SearchedItem
 from tokenmill.data.contamination.items import item_of
+from tokenmill.data.contamination.search import find_items
 from tokenmill.errors import InputError
+from tokenmill.evaluation.clean.records import dump_versioned
 from tokenmill.evaluation.grading.answers import PYTHON
 from tokenmill.evaluation.harness import folder as harness_folder
 from tokenmill.evaluation.harness.grading import result_name
@@ -28,6 +31,10 @@ from tokenmill.run_folder.jobs.job import Piece, Task
 from tokenmill.run_folder.jobs.ports import Ports, ports, role
 
 _QUESTION_LABEL = re.compile(r"^(?:Question|Q): ", re.MULTILINE)
+_ANSWER_LABEL = re.compile(r"\n(?:Answer|A):\s*$")
+_WORD = re.compile(r"\w+")
+_MIN_SHARED = 0.7
+"""The share of a row's question, and of half of the prompt's, that both must have to be one question."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +56,9 @@ class ItemIndexConfig:
 @role("analysis")
 @ports(
     lambda _: Ports(
-        takes=("items", "tasks", "texts", "requests"), gives=("index",), contents={"index": "text"}
+        takes=("items", "tasks", "texts", "requests"),
+        gives=("index", "findable"),
+        contents={"index": "text", "findable": "text"},
     )
 )
 def run(config: ItemIndexConfig, task: Task) -> None:
@@ -57,14 +66,25 @@ def run(config: ItemIndexConfig, task: Task) -> None:
 
     The inputs are those of the evaluation. ``requests`` has the tasks of lm-evaluation-harness.
     """
-    items = [
-        *_read_native_items(config, task),
-        *_read_documents(config, task),
-        *_read_harness_items(task.inputs("requests")),
-    ]
+    native_items = list(_read_native_items(config, task))
+    items = [*native_items, *_read_documents(config, task), *_read_harness_items(task.inputs("requests"))]
+    index = build_index(items)
     with task.output(f"index/items{EXTENSION}") as file:
-        write_index(file, build_index(items))
-    task.counters.add("index/items", len(items))
+        write_index(file, index)
+    # An item must be found in a copy of its question and its right answer, without the wrong choices.
+    unfindable = set(index.unfindable)
+    unfindable.update(place for place, item in enumerate(native_items) if not _finds_copy(index, item))
+    findable = {(item.task, item.id) for place, item in enumerate(items) if place not in unfindable}
+    with task.output("findable/items.json") as file:
+        file.write(dump_versioned({"items": sorted(findable)}))
+    task.counters.add("findable_items", len(findable))
+
+
+def _finds_copy(index: ItemIndex, item: SearchedItem) -> bool:
+    """Return whether an item is found in a text of its passage, its question and its first answer."""
+    matches = find_items(index, "\n".join([item.passage, item.question, *item.answers[:1]]))
+    found = (index.items[match.item] for match in matches)
+    return any((other.task, other.id) == (item.task, item.id) for other in found)
 
 
 def _read_native_items(config: ItemIndexConfig, task: Task) -> Iterator[SearchedItem]:
@@ -83,22 +103,41 @@ def _read_native_items(config: ItemIndexConfig, task: Task) -> Iterator[Searched
 def _read_file(
     manager: TaskManager, piece: Piece, max_items: int, options: ConversationsConfig
 ) -> list[SearchedItem]:
-    row_answers: dict[tuple[str, str], Sequence[str]] = {}
+    """Return the items of a file. An item is listed once for each form in which a document may have it."""
+    rows: dict[tuple[str, str], SearchedItem] = {}
 
-    def keep_answers(item: Item | Problem, number: int, row: Row) -> None:
-        # A problem has only the value that is judged, and its row may also have a worked solution.
-        if isinstance(item, Problem):
-            guessed = item_of(options.hide_answers(row), task=item.task, number=number)
-            row_answers[item.task, item.id] = guessed.answers
+    def keep_row(item: Item | Problem, number: int, row: Row) -> None:
+        rows[item.task, item.id] = item_of(options.hide_answers(row), task=item.task, number=number)
 
     return [
-        strip_prompt(item, row_answers.get((item.task, item.id), ()))
-        for item in manager.read(piece, max_items, keep_answers)
+        form
+        for item in manager.read(piece, max_items, keep_row)
+        for form in _list_forms(item, rows.pop((item.task, item.id), None))
     ]
 
 
+def _list_forms(item: Item | Problem, published: SearchedItem | None) -> list[SearchedItem]:
+    """Return an item as the model is asked it, and as its row has it if the prompt has changed its words."""
+    # A problem has only the value that is judged, and its row may also have a worked solution.
+    asked = strip_prompt(item, published.answers if published and isinstance(item, Problem) else ())
+    if isinstance(item, Item) and item.common_end:  # the sentence is published with a blank
+        openings = [item.query + opening for opening in item.openings]
+        before_blank = os.path.commonprefix(openings)  # noqa: RUF071 - these are texts, not paths
+        return [asked, replace(asked, question=f"{before_blank.rpartition(' ')[0]} _{item.common_end}")]
+    if published is None:
+        return [asked]
+    # The row's question is guessed from the names of its columns, so most of it must be in the prompt.
+    asked_words = _WORD.findall(asked.question.lower())
+    published_words = _WORD.findall(published.question.lower())
+    num_shared = sum(map(set(asked_words).__contains__, published_words))
+    is_same_question = num_shared >= _MIN_SHARED * max(len(published_words), len(asked_words) / 2)
+    if is_same_question and published_words != asked_words:
+        return [asked, replace(asked, question=published.question)]
+    return [asked]
+
+
 def strip_prompt(item: Item | Problem, row_answers: Sequence[str] = ()) -> SearchedItem:
-    r"""Return the question, the answers and the passage of a zero-shot item.
+    r"""Return the question, the answers and the passage of a zero-shot item. The right answer comes first.
 
     >>> query = "Rain is water.\nQuestion: What falls?"
     >>> item = Item(id="7", task="quiz", prompt_version="", query=query, choices=(" rain",), gold=0)
@@ -116,11 +155,11 @@ def strip_prompt(item: Item | Problem, row_answers: Sequence[str] = ()) -> Searc
         question += item.choices[item.gold]
         answers = list(item.openings or item.choices)
     else:
-        answers = list(item.choices)
+        answers = [item.choices[item.gold], *item.choices]
 
     # The matcher takes listed choices out of the question. Their letters are no answers to search for.
     answers = [answer for answer in answers if f"\n{answer.strip()}. " not in question]
-    *earlier_parts, question = _QUESTION_LABEL.split(question)
+    *earlier_parts, question = _QUESTION_LABEL.split(_ANSWER_LABEL.sub("", question))
     return SearchedItem(
         task=item.task,
         id=item.id,

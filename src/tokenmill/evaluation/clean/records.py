@@ -1,8 +1,9 @@
 """The values and files that the jobs of the clean scores exchange.
 
 A *stage* is the steps that one training job has contributed to a model. Several models may share a stage. A
-*gap* is training data that could not be searched. Both files are JSON with a ``version``:
+*gap* is training data that could not be searched. The files are JSON with a ``version``:
 
+    findable/items.json   the task and the id of each item that is long enough to be recognized
     matches/SHARD.json    ``ShardMatches``: the items that one shard of the search has found
     clean/scores.json     a ``ModelSearch`` for each model, by its name
 """

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tokenmill import storage
-from tokenmill.data.contamination.index import read_index
 from tokenmill.evaluation.analysis import scorecard
 from tokenmill.evaluation.clean import table
 from tokenmill.evaluation.clean.records import (
@@ -23,6 +22,7 @@ from tokenmill.evaluation.clean.records import (
     ShardMatches,
     dump_searches,
     read_matches,
+    read_versioned,
 )
 from tokenmill.evaluation.headers import merge_headers
 from tokenmill.evaluation.metrics import Record
@@ -51,7 +51,7 @@ class CleanScoresConfig:
 def _list_ports(config: CleanScoresConfig) -> Ports:
     inputs = [name for names in (*config.results.values(), *config.details.values()) for name in names]
     return Ports(
-        needs=tuple(inputs), takes=("index", "matches"), gives=("clean",), contents={"clean": "text"}
+        needs=tuple(inputs), takes=("findable", "matches"), gives=("clean",), contents={"clean": "text"}
     )
 
 
@@ -61,12 +61,8 @@ def run(config: CleanScoresConfig, task: Task) -> None:
     """Score each model on the items that a search has not found in its training data."""
     shards = [read_matches(piece.url) for piece in task.inputs("matches")]
     findable: set[_ItemKey] = set()
-    for piece in task.inputs("index"):
-        index = read_index(piece.url)
-        unfindable = set(index.unfindable)
-        findable |= {
-            (item.task, item.id) for place, item in enumerate(index.items) if place not in unfindable
-        }
+    for piece in task.inputs("findable"):
+        findable.update(map(tuple, read_versioned(piece.url)["items"]))
 
     searches = {}
     for name in config.columns:
