@@ -436,8 +436,7 @@ class ReadContext:
             if text is None:  # handle the record like any other that may have no text
                 return self._build_document(value, position, unit)
 
-        has_text_cells = bool(text_from)
-        text_columns = list_text_columns(text_from, row) if has_text_cells else []
+        text_columns = list_text_columns(text_from, row) if text_from else []
         document = self._build_document(value, position, unit, text, _list_metadata_keys(row, text_columns))
         if document is None:
             return None
@@ -449,7 +448,7 @@ class ReadContext:
             cells = {name: cells[name] for name in kept_columns if name in cells}
         spellings = find_spellings(row, cells, base_layout)
         layout = base_layout._replace(
-            text_from=text_from, spellings=spellings, is_whole=True, has_text_cells=has_text_cells
+            text_from=text_from, spellings=spellings, is_whole=True, has_text_cells=bool(text_from)
         )
         if not self.returns_table:
             layout = layout.open()  # the job may change the row's values
